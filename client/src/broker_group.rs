@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::core::Core;
+use crate::latency::Latency;
 use crate::outage::Outage;
 
 /// How long other nodes' hints that point to an unreachable leader are ignored.
@@ -53,6 +54,7 @@ impl Member {
 pub(crate) struct BrokerGroup {
     pub(crate) name: String,
     pub(crate) outage: Outage,
+    pub(crate) latency: Latency,
     state: Mutex<State>,
     /// Incremented on every leader change.
     changed: watch::Sender<u64>,
@@ -83,6 +85,7 @@ impl BrokerGroup {
         Self {
             name: name.to_owned(),
             outage: Outage::default(),
+            latency: Latency::default(),
             state: Mutex::default(),
             changed: watch::Sender::new(0),
             round: tokio::sync::Mutex::default(),

@@ -9,6 +9,7 @@ use crate::consumer::SimpleConsumerBuilder;
 use crate::core::Core;
 use crate::error::ConfigError;
 use crate::identity::Identity;
+use crate::interceptor::{Interceptor, Interceptors};
 use crate::producer::ProducerBuilder;
 
 /// A client of one cluster. Cheap to clone; all clones share connections and routes.
@@ -27,6 +28,7 @@ pub struct ClientBuilder {
     client_id: Option<String>,
     connect_timeout: Duration,
     connections_per_node: usize,
+    interceptors: Interceptors,
 }
 
 impl Client {
@@ -39,6 +41,7 @@ impl Client {
             client_id: None,
             connect_timeout: Duration::from_millis(200),
             connections_per_node: 3,
+            interceptors: Interceptors::default(),
         }
     }
 
@@ -60,7 +63,7 @@ impl Client {
         Admin::new(self.clone())
     }
 
-    /// Returns the client id that is sent with every request.
+    /// Returns the client id that is sent with requests. A transaction producer adds a suffix of its own.
     #[must_use]
     pub fn client_id(&self) -> &str {
         &self.core.identity.client_id
@@ -103,6 +106,13 @@ impl ClientBuilder {
         self
     }
 
+    /// Adds an interceptor for all producers and consumers of the client.
+    #[must_use]
+    pub fn interceptor(mut self, interceptor: impl Interceptor) -> Self {
+        self.interceptors.push(interceptor);
+        self
+    }
+
     /// Validates the settings and builds the client.
     pub fn build(self) -> Result<Client, ConfigError> {
         if self.name_servers.is_empty() && self.brokers.is_empty() {
@@ -114,7 +124,8 @@ impl ClientBuilder {
         in_range("connect timeout in ms", millis(self.connect_timeout), 1, 60_000)?;
         let identity = Identity::new(self.client_id);
         let pool = Pool::new(self.connect_timeout, self.connections_per_node);
-        Ok(Client { core: Arc::new(Core::new(identity, pool, self.name_servers, self.brokers)) })
+        let core = Core::new(identity, pool, self.name_servers, self.brokers, self.interceptors);
+        Ok(Client { core: Arc::new(core) })
     }
 }
 

@@ -17,6 +17,7 @@ use crate::broker_group::{Leader, LeaderProbe, Member};
 use crate::connection::Pool;
 use crate::error::Cause;
 use crate::identity::Identity;
+use crate::interceptor::Interceptors;
 use crate::leader_request::{MessagingClient, status_text};
 use crate::response::{code, list_header, status_of};
 use crate::route::{RouteResponse, Routes};
@@ -52,6 +53,7 @@ pub(crate) struct Core {
     pub(crate) brokers: Vec<String>,
     pub(crate) routes: Routes,
     pub(crate) access: Access,
+    pub(crate) interceptors: Interceptors,
     /// Index of the address that responded most recently.
     preferred: AtomicUsize,
 }
@@ -62,6 +64,7 @@ impl Core {
         pool: Pool,
         name_servers: Vec<String>,
         brokers: Vec<String>,
+        interceptors: Interceptors,
     ) -> Self {
         Self {
             identity,
@@ -70,6 +73,7 @@ impl Core {
             brokers,
             routes: Routes::default(),
             access: Access::default(),
+            interceptors,
             preferred: AtomicUsize::new(0),
         }
     }

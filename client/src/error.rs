@@ -215,3 +215,21 @@ pub enum AckError {
     #[error("outcome unknown: {0}")]
     Unknown(Cause),
 }
+
+/// A failed request other than a send, receive or ack.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// An argument is invalid. No request was sent.
+    #[error(transparent)]
+    Invalid(#[from] ConfigError),
+    /// A server rejected the request. Retrying will not help.
+    #[error("rejected: {0}")]
+    Refused(Cause),
+    /// No broker served the request before the deadline, and it had no effect. A later retry may succeed.
+    #[error("unavailable: {0}")]
+    Unavailable(Cause),
+    /// The request may have taken effect. It is safe to retry.
+    #[error("outcome unknown: {0}")]
+    Unknown(Cause),
+}

@@ -26,7 +26,8 @@ impl Identity {
         let mut map = MetadataMap::new();
         put(&mut map, headers::CLIENT_ID, &client_id);
         put(&mut map, headers::LANGUAGE, "RUST");
-        put(&mut map, headers::CLIENT_VERSION, concat!("raftmq-", env!("CARGO_PKG_VERSION")));
+        // The suffix tells brokers that this client inflates bodies itself.
+        put(&mut map, headers::CLIENT_VERSION, concat!("raftmq-", env!("CARGO_PKG_VERSION"), "+gzip"));
         put(&mut map, headers::PROTOCOL, "v2");
         Self { client_id, host, headers: map, ids: MessageIds::new(), clock: SystemClock::new() }
     }

@@ -25,11 +25,14 @@ pub mod admin;
 mod broker_group;
 mod client;
 mod compat;
+mod compression;
 mod connection;
 mod consumer;
 mod core;
 mod error;
 mod identity;
+mod interceptor;
+mod latency;
 mod leader_request;
 mod message;
 mod outage;
@@ -39,11 +42,17 @@ mod route;
 
 pub use client::{Client, ClientBuilder};
 pub use consumer::{RECEIVE_BATCH_MAX, SimpleConsumer, SimpleConsumerBuilder};
-pub use error::{AckError, Cause, ConfigError, InvalidMessage, NotStored, ReceiveError, SendError};
-pub use message::{
-    BODY_BYTES_MAX, FilterExpression, Message, MessageView, PROPERTIES_MAX, PROPERTY_BYTES_MAX,
+pub use error::{
+    AckError, Cause, ConfigError, InvalidMessage, NotStored, ReceiveError, RequestError, SendError,
 };
-pub use producer::{Producer, ProducerBuilder, SendReceipt};
+pub use interceptor::Interceptor;
+pub use message::{
+    BODY_BYTES_MAX, FilterExpression, Message, MessageQueue, MessageView, PROPERTIES_MAX, PROPERTY_BYTES_MAX,
+};
+pub use producer::{
+    BATCH_MESSAGES_MAX, DelayedReceipt, InvalidRecallHandle, Producer, ProducerBuilder, RecallHandle,
+    Resolution, SendReceipt, Transaction, TransactionProducer, TransactionProducerBuilder,
+};
 
 /// Spawns a detached task. Its owner observes completion through the channels and guards that the task holds.
 fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {

@@ -1,12 +1,16 @@
 //! Outgoing and delivered messages, filters, and client-side validation.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mq_protocol::names::{self, Field, Invalid, Problem};
 use mq_protocol::v2;
 
+use crate::client::in_range;
+use crate::compression;
 use crate::error::InvalidMessage;
 
 /// Maximum size of a message body in bytes.
@@ -16,6 +20,33 @@ pub const PROPERTY_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of properties of a message.
 pub const PROPERTIES_MAX: usize = 128;
 
+/// A queue of a topic in one broker group.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct MessageQueue {
+    /// The namespace of the topic; empty if it has none.
+    pub namespace: String,
+    /// The topic.
+    pub topic: String,
+    /// The broker group.
+    pub broker_group: String,
+    /// The queue id, starting at 0 in each broker group.
+    pub id: u32,
+}
+
+impl fmt::Display for MessageQueue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", names::resource_key(&self.namespace, &self.topic), self.broker_group, self.id)
+    }
+}
+
+/// When a stored message becomes visible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Release {
+    AtOnce,
+    At { unix_ms: u64 },
+    OnCommit { check_after: Option<Duration> },
+}
+
 /// A message to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
@@ -24,6 +55,8 @@ pub struct Message {
     pub(crate) body: Bytes,
     pub(crate) tag: Option<String>,
     pub(crate) message_group: Option<String>,
+    pub(crate) priority: Option<u16>,
+    pub(crate) queue: Option<Box<MessageQueue>>,
     pub(crate) keys: Vec<String>,
     pub(crate) properties: BTreeMap<String, String>,
 }
@@ -37,6 +70,8 @@ impl Message {
             body: body.into(),
             tag: None,
             message_group: None,
+            priority: None,
+            queue: None,
             keys: Vec::new(),
             properties: BTreeMap::new(),
         }
@@ -64,6 +99,31 @@ impl Message {
         self
     }
 
+    /// Sets the priority, for a PRIORITY topic. Among the waiting messages of a broker group, higher priorities are
+    /// delivered first. Each write queue is one level, starting at 0, and higher priorities share the last one.
+    ///
+    /// ```no_run
+    /// # async fn example(producer: mq_client::Producer) -> Result<(), mq_client::SendError> {
+    /// use mq_client::Message;
+    ///
+    /// producer.send(Message::new("jobs", "page the operator").priority(7)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn priority(mut self, priority: u16) -> Self {
+        self.priority = Some(priority);
+        self
+    }
+
+    /// Selects one of the topic's [`queues`](crate::Producer::queues). The message never moves to another broker group,
+    /// and messages for one queue are stored in the order in which their sends started, even across a failover.
+    #[must_use]
+    pub fn queue(mut self, queue: &MessageQueue) -> Self {
+        self.queue = Some(Box::new(queue.clone()));
+        self
+    }
+
     /// Adds a key, by which the message can be looked up.
     #[must_use]
     pub fn key(mut self, key: impl Into<String>) -> Self {
@@ -76,6 +136,34 @@ impl Message {
     pub fn property(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.properties.insert(name.into(), value.into());
         self
+    }
+
+    /// Returns the topic.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the body.
+    #[must_use]
+    pub fn body(&self) -> &Bytes {
+        &self.body
+    }
+
+    /// Returns the value of a property.
+    #[must_use]
+    pub fn property_value(&self, name: &str) -> Option<&str> {
+        self.properties.get(name).map(String::as_str)
+    }
+
+    /// Rejects settings that contradict each other.
+    pub(crate) fn check_combination(&self, release: Release) -> Result<(), InvalidMessage> {
+        let typed = u64::from(self.message_group.is_some()) + u64::from(self.priority.is_some());
+        let types = typed + u64::from(release != Release::AtOnce);
+        in_range("number of message types (message group, priority, delay, transaction)", types, 0, 1)?;
+        let choices = typed + u64::from(self.queue.is_some());
+        in_range("number of settings that select the queue (message group, priority, queue)", choices, 0, 1)?;
+        Ok(())
     }
 
     /// Applies the brokers' validation rules.
@@ -116,13 +204,18 @@ impl Message {
 
     pub(crate) fn into_wire(
         self,
-        queue_id: i32,
+        release: Release,
         message_id: String,
         born_host: &str,
         born_ms: u64,
     ) -> v2::Message {
-        let message_type =
-            if self.message_group.is_some() { v2::MessageType::Fifo } else { v2::MessageType::Normal };
+        let (message_type, delivery_ms, check_after) = match release {
+            Release::At { unix_ms } => (v2::MessageType::Delay, Some(unix_ms), None),
+            Release::OnCommit { check_after } => (v2::MessageType::Transaction, None, check_after),
+            Release::AtOnce if self.message_group.is_some() => (v2::MessageType::Fifo, None, None),
+            Release::AtOnce if self.priority.is_some() => (v2::MessageType::Priority, None, None),
+            Release::AtOnce => (v2::MessageType::Normal, None, None),
+        };
         v2::Message {
             topic: Some(v2::Resource { resource_namespace: self.namespace, name: self.topic }),
             user_properties: self.properties.into_iter().collect(),
@@ -130,7 +223,10 @@ impl Message {
                 tag: self.tag,
                 keys: self.keys,
                 message_id,
-                queue_id,
+                queue_id: -1,
+                priority: self.priority.map(i32::from),
+                delivery_timestamp: delivery_ms.map(timestamp),
+                orphaned_transaction_recovery_duration: check_after.and_then(|after| after.try_into().ok()),
                 body_encoding: v2::Encoding::Identity.into(),
                 message_type: message_type.into(),
                 message_group: self.message_group,
@@ -148,6 +244,11 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
         seconds: i64::try_from(ms / 1000).unwrap_or(i64::MAX),
         nanos: i32::try_from(ms % 1000 * 1_000_000).unwrap_or(0),
     }
+}
+
+fn system_time(stamp: &prost_types::Timestamp) -> Option<SystemTime> {
+    let after = Duration::new(u64::try_from(stamp.seconds).ok()?, u32::try_from(stamp.nanos).ok()?);
+    UNIX_EPOCH.checked_add(after)
 }
 
 /// Selects the messages of a topic that a consumer receives.
@@ -176,15 +277,23 @@ impl FilterExpression {
 }
 
 /// A delivered message and the receipt handle that acknowledges this delivery.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct MessageView {
     message: v2::Message,
     broker_group: String,
+    /// Filled on first use, so that buffered messages stay small. `None` if the body does not inflate.
+    inflated: OnceLock<Option<Bytes>>,
+}
+
+impl PartialEq for MessageView {
+    fn eq(&self, other: &Self) -> bool {
+        self.message == other.message && self.broker_group == other.broker_group
+    }
 }
 
 impl MessageView {
     pub(crate) fn new(message: v2::Message, broker_group: &str) -> Self {
-        Self { message, broker_group: broker_group.to_owned() }
+        Self { message, broker_group: broker_group.to_owned(), inflated: OnceLock::new() }
     }
 
     fn system(&self) -> Option<&v2::SystemProperties> {
@@ -207,10 +316,40 @@ impl MessageView {
         self.resource().map_or("", |topic| &topic.name)
     }
 
-    /// Returns the body.
+    /// Returns the namespace of the topic; empty if it has none.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        self.resource().map_or("", |topic| &topic.resource_namespace)
+    }
+
+    /// Returns the body. The first call inflates a compressed one; see [`is_compressed`](Self::is_compressed).
     #[must_use]
     pub fn body(&self) -> &Bytes {
-        &self.message.body
+        if !self.is_stored_compressed() {
+            return &self.message.body;
+        }
+        self.inflated().unwrap_or(&self.message.body)
+    }
+
+    /// Returns whether [`body`](Self::body) is still compressed, because it is corrupt or inflates to more than 15 MiB.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        self.is_stored_compressed() && self.inflated().is_none()
+    }
+
+    /// Returns the size of the body as it was delivered, in bytes, without inflating it.
+    #[must_use]
+    pub fn stored_size(&self) -> usize {
+        self.message.body.len()
+    }
+
+    fn is_stored_compressed(&self) -> bool {
+        self.system().is_some_and(|system| system.body_encoding() == v2::Encoding::Gzip)
+    }
+
+    fn inflated(&self) -> Option<&Bytes> {
+        let warn = |error: &_| tracing::warn!(message_id = self.message_id(), %error, "failed to inflate a message body");
+        self.inflated.get_or_init(|| compression::inflate(&self.message.body).inspect_err(warn).ok()).as_ref()
     }
 
     /// Returns the id assigned by the producer.
@@ -229,6 +368,12 @@ impl MessageView {
     #[must_use]
     pub fn message_group(&self) -> Option<&str> {
         self.system().and_then(|system| system.message_group.as_deref())
+    }
+
+    /// Returns the priority, if any.
+    #[must_use]
+    pub fn priority(&self) -> Option<u32> {
+        self.system()?.priority?.try_into().ok()
     }
 
     /// Returns the lookup keys.
@@ -252,6 +397,17 @@ impl MessageView {
     #[must_use]
     pub fn queue(&self) -> u32 {
         self.system().map_or(0, |system| u32::try_from(system.queue_id).unwrap_or(0))
+    }
+
+    /// Returns the queue that the message was read from.
+    #[must_use]
+    pub fn message_queue(&self) -> MessageQueue {
+        MessageQueue {
+            namespace: self.namespace().to_owned(),
+            topic: self.topic().to_owned(),
+            broker_group: self.broker_group.clone(),
+            id: self.queue(),
+        }
     }
 
     /// Returns the queue offset.
@@ -280,15 +436,33 @@ impl MessageView {
     /// Returns the store time, according to the leader's clock.
     #[must_use]
     pub fn store_time(&self) -> Option<SystemTime> {
-        let stamp = self.system()?.store_timestamp.as_ref()?;
-        let after = Duration::new(u64::try_from(stamp.seconds).ok()?, u32::try_from(stamp.nanos).ok()?);
-        UNIX_EPOCH.checked_add(after)
+        system_time(self.system()?.store_timestamp.as_ref()?)
+    }
+
+    /// Returns the time of the send, according to the producer's clock.
+    #[must_use]
+    pub fn born_time(&self) -> Option<SystemTime> {
+        system_time(self.system()?.born_timestamp.as_ref()?)
+    }
+
+    /// Returns the time for which a delayed message was scheduled.
+    #[must_use]
+    pub fn delivery_time(&self) -> Option<SystemTime> {
+        system_time(self.system()?.delivery_timestamp.as_ref()?)
     }
 
     /// Returns the opaque receipt handle of this delivery.
     #[must_use]
     pub fn receipt_handle(&self) -> &str {
         self.system().and_then(|system| system.receipt_handle.as_deref()).unwrap_or("")
+    }
+
+    pub(crate) fn with_delivery_attempt(&self, attempt: u32) -> Self {
+        let mut changed = self.clone();
+        if let Some(system) = changed.message.system_properties.as_mut() {
+            system.delivery_attempt = Some(i32::try_from(attempt).unwrap_or(i32::MAX));
+        }
+        changed
     }
 
     pub(crate) fn with_receipt_handle(&self, handle: String) -> Self {
@@ -348,12 +522,51 @@ mod tests {
     }
 
     #[test]
+    fn contradictory_settings_are_rejected() {
+        let queue =
+            MessageQueue { namespace: String::new(), topic: "demo".into(), broker_group: "a".into(), id: 0 };
+        let (delay, half) = (Release::At { unix_ms: 1 }, Release::OnCommit { check_after: None });
+        for (message, release, valid) in [
+            (message().queue(&queue), delay, true),
+            (message().queue(&queue), half, true),
+            (message().priority(0), Release::AtOnce, true),
+            (message().priority(0), delay, false),
+            (message().message_group("g"), half, false),
+            (message().message_group("g").priority(1), Release::AtOnce, false),
+            (message().message_group("g").queue(&queue), Release::AtOnce, false),
+            (message().priority(1).queue(&queue), Release::AtOnce, false),
+        ] {
+            assert_eq!(message.check_combination(release).is_ok(), valid, "{message:?} {release:?}");
+        }
+    }
+
+    #[test]
+    fn compressed_body_is_inflated_or_else_flagged() {
+        let view = |body: Bytes| {
+            let mut wire = Message::new("demo", body).into_wire(Release::AtOnce, String::new(), "", 0);
+            wire.system_properties.get_or_insert_default().set_body_encoding(v2::Encoding::Gzip);
+            MessageView::new(wire, "a")
+        };
+        let body = Bytes::from(vec![7; 10_000]);
+        let valid = view(compression::deflate(&body).expect("shrinks"));
+        let unread = valid.clone();
+        assert_eq!((valid.body(), valid.is_compressed()), (&body, false));
+        assert_eq!(valid, unread);
+        let corrupt = view("corrupt".into());
+        assert_eq!((corrupt.body().as_ref(), corrupt.is_compressed()), (b"corrupt".as_slice(), true));
+    }
+
+    #[test]
     fn wire_message_preserves_all_fields() {
-        let wire = message().tag("a").key("k").property("p", "v").into_wire(3, "01AA".into(), "host", 1_500);
+        let wire = message().tag("a").key("k").property("p", "v").into_wire(
+            Release::AtOnce,
+            "01AA".into(),
+            "host",
+            1_500,
+        );
         let system = wire.system_properties.expect("always set");
         assert_eq!((system.tag.as_deref(), system.keys), (Some("a"), vec!["k".to_owned()]));
         assert_eq!(system.born_timestamp.expect("always set"), timestamp(1_500));
-        assert_eq!(system.queue_id, 3);
         assert_eq!(system.message_type, i32::from(v2::MessageType::Normal));
         assert_eq!(wire.user_properties.get("p").map(String::as_str), Some("v"));
         assert_eq!(wire.body.as_ref(), b"body");

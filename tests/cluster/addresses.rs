@@ -129,7 +129,7 @@ fn dev_broker_works_when_its_advertised_address_is_closed_or_another_broker() {
 
     let producer = Client::builder().brokers([client]).build().expect("valid address").producer();
     let large = Message::new("large", vec![b'x'; BODY_BYTES_MAX]).key("k");
-    block_on(producer.build().expect("valid settings").send(large)).expect("stored");
+    block_on(producer.compression(false).build().expect("valid settings").send(large)).expect("stored");
     mqadmin(&api, "queryMsgByKey -t large -k k").run();
     assert_eq!(
         mqadmin(&api, "receive --topic large --group readers --max 1").run().len(),

@@ -17,8 +17,8 @@ use crate::broker_group::BrokerGroup;
 use crate::error::{Cause, NotStored, SendError};
 
 /// Maximum messages per request.
-const REQUEST_MESSAGES_MAX: usize = 256;
-/// Maximum bytes per request. A larger message is sent alone.
+pub(super) const REQUEST_MESSAGES_MAX: usize = 256;
+/// Maximum bytes per request. A larger send is sent alone.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 /// Bounds the cost of passing waiting messages to the next broker group: a longer backlog stays for more batches.
 const ROTATED_PER_BATCH: usize = 4 * REQUEST_MESSAGES_MAX;
@@ -34,10 +34,26 @@ impl Claim {
     }
 }
 
-/// A message whose caller is waiting for the result.
+/// The result of an acknowledged send.
+#[derive(Debug)]
+pub(crate) struct Stored {
+    pub(crate) receipt: SendReceipt,
+    pub(crate) namespace: String,
+    /// The receipts of a batch's other messages.
+    pub(crate) rest: Vec<SendReceipt>,
+    /// The recall handle of a delayed message, or the id of a transaction.
+    pub(crate) token: String,
+}
+
+/// A message, or an atomic batch of them, whose caller is waiting for the result. It is sent, retried, moved and failed
+/// as a whole, and has one sequence per message.
 #[derive(Debug)]
 pub(crate) struct PendingSend {
-    pub(crate) wire: v2::Message,
+    wire: v2::Message,
+    /// The other messages of a batch.
+    rest: Vec<v2::Message>,
+    /// Whether the caller selected the queue, so that it must not move.
+    pub(crate) pinned: bool,
     pub(crate) bytes: usize,
     pub(crate) deadline: Instant,
     pub(crate) attempts: u32,
@@ -53,21 +69,24 @@ pub(crate) struct PendingSend {
     /// Whether it belongs to a run for which several broker groups take turns.
     pub(crate) rotates: bool,
     claim: Claim,
-    reply: oneshot::Sender<Result<SendReceipt, SendError>>,
+    reply: oneshot::Sender<Result<Stored, SendError>>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl PendingSend {
     pub(crate) fn new(
         wire: v2::Message,
+        rest: Vec<v2::Message>,
         bytes: usize,
         deadline: Instant,
         claim: Claim,
-        reply: oneshot::Sender<Result<SendReceipt, SendError>>,
+        reply: oneshot::Sender<Result<Stored, SendError>>,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         Self {
             wire,
+            rest,
+            pinned: false,
             bytes,
             deadline,
             attempts: 0,
@@ -83,8 +102,17 @@ impl PendingSend {
         }
     }
 
-    fn message_id(&self) -> String {
-        self.wire.system_properties.as_ref().map(|system| system.message_id.clone()).unwrap_or_default()
+    pub(crate) fn messages(&self) -> impl Iterator<Item = &v2::Message> {
+        std::iter::once(&self.wire).chain(&self.rest)
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        1 + self.rest.len()
+    }
+
+    /// Returns whether any broker group may store it.
+    pub(crate) fn is_movable(&self) -> bool {
+        !self.pinned && self.message_group().is_none()
     }
 
     pub(crate) fn message_group(&self) -> Option<&str> {
@@ -92,7 +120,13 @@ impl PendingSend {
     }
 
     pub(crate) fn set_queue(&mut self, queue_id: i32) {
-        self.wire.system_properties.get_or_insert_default().queue_id = queue_id;
+        for message in std::iter::once(&mut self.wire).chain(&mut self.rest) {
+            let system = message.system_properties.get_or_insert_default();
+            // The broker derives the queue from a priority.
+            if system.priority.is_none() {
+                system.queue_id = queue_id;
+            }
+        }
     }
 
     /// Undoes [`Self::take`] for a message that was certainly not stored.
@@ -105,24 +139,36 @@ impl PendingSend {
         self.deadline > now && self.claim.take()
     }
 
-    pub(crate) fn complete(self, broker_group: &str, offset: i64) {
-        let queue =
-            self.wire.system_properties.as_ref().and_then(|system| u32::try_from(system.queue_id).ok());
-        let receipt = SendReceipt {
-            topic: self.wire.topic.as_ref().map(|topic| topic.name.clone()).unwrap_or_default(),
-            broker_group: broker_group.to_owned(),
-            queue,
-            offset: u64::try_from(offset).unwrap_or(0),
-            message_id: self.message_id(),
-            attempts: self.attempts,
+    /// Completes the send with one entry per message.
+    pub(crate) fn complete(mut self, broker_group: &str, entries: &[v2::SendResultEntry]) {
+        let receipt = |message: v2::Message, index: usize| {
+            let system = message.system_properties.unwrap_or_default();
+            SendReceipt {
+                topic: message.topic.unwrap_or_default().name,
+                broker_group: broker_group.to_owned(),
+                queue: system.queue_id.try_into().ok(),
+                offset: entries.get(index).map_or(0, |entry| entry.offset.try_into().unwrap_or(0)),
+                message_id: system.message_id,
+                attempts: self.attempts,
+            }
+        };
+        let token = entries.first().map(|entry| {
+            if entry.transaction_id.is_empty() { &entry.recall_handle } else { &entry.transaction_id }
+        });
+        let namespace = self.wire.topic.as_mut().map(|topic| std::mem::take(&mut topic.resource_namespace));
+        let stored = Stored {
+            namespace: namespace.unwrap_or_default(),
+            receipt: receipt(self.wire, 0),
+            rest: self.rest.into_iter().zip(1..).map(|(message, index)| receipt(message, index)).collect(),
+            token: token.cloned().unwrap_or_default(),
         };
         // The caller may have stopped waiting.
-        let _ = self.reply.send(Ok(receipt));
+        let _ = self.reply.send(Ok(stored));
     }
 
     /// Fails the send. The error is `Unknown` if any attempt may have stored the message.
     pub(crate) fn fail(self, why: NotStored) {
-        let message_id = self.message_id();
+        let message_id = self.wire.system_properties.unwrap_or_default().message_id;
         let error = if self.maybe_stored {
             let cause = match why {
                 NotStored::Refused(cause) | NotStored::Unavailable(cause) => cause,
@@ -192,10 +238,10 @@ impl BatchQueue {
         state.batched > position || state.pending.back().is_some_and(|last| last.position > position)
     }
 
-    /// Returns the position of the first waiting message without a message group.
+    /// Returns the position of the first waiting message that is movable.
     pub(crate) fn first_of_run(&self) -> Option<u64> {
         let state = self.state.lock();
-        state.pending.iter().find(|pending| pending.message_group().is_none()).map(|first| first.position)
+        state.pending.iter().find(|pending| pending.is_movable()).map(|first| first.position)
     }
 
     /// Queues a message and starts a sender task if a request slot is free.
@@ -236,16 +282,17 @@ impl BatchQueue {
     fn next_request(&self) -> Option<Vec<PendingSend>> {
         let mut state = self.state.lock();
         let mut request = Vec::new();
-        let mut bytes = 0;
+        let (mut count, mut bytes) = (0, 0);
         // The first turns are short, so that a few messages also reach every broker group.
         let turn_max = 4_usize.saturating_pow(state.turns).min(REQUEST_MESSAGES_MAX);
         while let Some(next) = state.pending.front() {
             let count_max = if next.rotates { turn_max } else { REQUEST_MESSAGES_MAX };
-            let full = request.len() >= count_max || bytes + next.bytes > REQUEST_BYTES_MAX;
+            let full = count + next.count() > count_max || bytes + next.bytes > REQUEST_BYTES_MAX;
             if full && !request.is_empty() {
                 break;
             }
             let Some(next) = state.pending.pop_front() else { break };
+            count += next.count();
             bytes += next.bytes;
             state.batched = state.batched.max(next.position);
             request.push(next);

@@ -2,22 +2,29 @@
 //!
 //! Invariants:
 //! - A message that may have been stored never moves, because only its broker group can detect a duplicate.
-//! - A message group moves only when its placement changes.
+//! - A message group moves only when its placement changes, and a message for a selected queue never does.
 //! - All unfinished messages of a message group are in one batch queue, in send order.
 //! - With `preserve_order`, so are a topic's movable messages without a message group, called its run. The run moves as a
 //!   whole, so it finds no later message where it arrives. Any message that would find one fails instead.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use mq_protocol::v2;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::Shared;
 use super::batch_queue::{BatchQueue, PendingSend};
 use crate::broker_group::BrokerGroup;
 use crate::error::{Cause, NotStored};
+use crate::message::MessageQueue;
 use crate::route::{ROUTE_TTL, Route};
+
+/// A broker group is slow only if it takes this many times as long as the topic's fastest one, so that load which slows
+/// all of them does not concentrate on one.
+const SLOW_RATIO: u32 = 4;
 
 /// The broker group that has the unfinished messages of a message group or run. Each of them holds a reference.
 pub(super) type Affinity = Mutex<Arc<BrokerGroup>>;
@@ -68,7 +75,7 @@ impl Shared {
         let choose = || {
             let chosen = match &message_group {
                 Some(name) => route.placed(name).map(|group| (group, route.queue_of(&group.name, name))),
-                None => route.next_writable(is_up).or_else(|| route.next_writable(|_| true)),
+                None => self.next_responsive(route),
             };
             chosen.ok_or_else(no_queue)
         };
@@ -107,17 +114,61 @@ impl Shared {
         Ok(())
     }
 
+    /// Queues a new message for the queue that its caller selected.
+    pub(super) fn dispatch_to(
+        self: &Arc<Self>,
+        topic: &v2::Resource,
+        route: &Route,
+        queue: &MessageQueue,
+        mut pending: PendingSend,
+    ) -> Result<(), NotStored> {
+        let id = i32::try_from(queue.id).unwrap_or(-1);
+        let same_topic = queue.topic == topic.name && queue.namespace == topic.resource_namespace;
+        let known = route.groups.iter().find(|known| known.group.name == queue.broker_group);
+        let Some(known) = known.filter(|known| same_topic && known.writable.contains(&id)) else {
+            let reason = format!("{queue} is not one of its writable queues");
+            return Err(NotStored::Refused(Cause::NoRoute { topic: topic.name.clone(), reason }));
+        };
+        let mut affinities = self.affinities.lock();
+        affinities.position += 1;
+        pending.position = affinities.position;
+        pending.pinned = true;
+        pending.set_queue(id);
+        self.batch_queue(topic, &known.group, true).push(pending);
+        Ok(())
+    }
+
+    /// Selects a writable queue, preferring broker groups that are neither down nor slow.
+    fn next_responsive<'a>(&self, route: &'a Route) -> Option<(&'a Arc<BrokerGroup>, i32)> {
+        let limit = self.latency_limit(route);
+        let is_slow = |group: &BrokerGroup| group.latency.get() > limit;
+        let trial = working(route).find(|group| is_slow(group) && group.latency.claim_trial(Instant::now()));
+        if let Some(group) = trial {
+            return Some((group, route.next_queue(&group.name)));
+        }
+        route.next_writable(|group| is_up(group) && !is_slow(group)).or_else(|| route.next_writable(|_| true))
+    }
+
+    /// Returns the latency above which a broker group of `route` is slow.
+    fn latency_limit(&self, route: &Route) -> Duration {
+        let Some(threshold) = self.slow_threshold else { return Duration::MAX };
+        let fastest = working(route).map(|group| group.latency.get()).min().unwrap_or_default();
+        threshold.max(fastest.saturating_mul(SLOW_RATIO))
+    }
+
     /// Passes the run in `queue` on to the next broker group, to spread the load. Call it only between batches.
     pub(super) fn rotate(self: &Arc<Self>, queue: &BatchQueue) {
         let Some(route) = self.core.cached_route(&queue.topic, ROUTE_TTL) else { return };
         let _affinities = self.affinities.lock();
         let Some(first) = queue.first_of_run() else { return };
+        let limit = self.latency_limit(&route);
         let next = route.writable_after(&queue.group.name).find(|group| {
-            is_up(group) && !self.batch_queue(&queue.topic, group, true).has_message_after(first)
+            is_up(group)
+                && !self.batch_queue(&queue.topic, group, true).has_message_after(first)
+                && (group.latency.get() <= limit || group.latency.claim_trial(Instant::now()))
         });
         let Some(next) = next else { return };
-        let destination =
-            |pending: &PendingSend| pending.message_group().is_none().then(|| route.next_queue(&next.name));
+        let destination = |pending: &PendingSend| pending.is_movable().then(|| route.next_queue(&next.name));
         for (pending, queue_id) in queue.extract(destination) {
             self.transfer(queue, pending, next, queue_id);
         }
@@ -133,8 +184,7 @@ impl Shared {
     ) {
         let _affinities = self.affinities.lock();
         let misplaced = misplaced_message_groups(queue, batch, route);
-        let evacuate = !is_up(&queue.group)
-            && route.groups.iter().any(|known| !known.writable.is_empty() && is_up(&known.group));
+        let evacuate = !is_up(&queue.group) && working(route).next().is_some();
         let alternative = |rejected_by: &[String], rejected: bool| {
             let untried =
                 |group: &BrokerGroup| group.name != queue.group.name && !rejected_by.contains(&group.name);
@@ -147,14 +197,14 @@ impl Shared {
         };
         let run_destination = self.preserve_order.then(|| {
             let mut messages = batch.iter().map(|(_, pending)| pending);
-            match messages.find(|pending| pending.rejection.is_some() && pending.message_group().is_none()) {
+            match messages.find(|pending| pending.rejection.is_some() && pending.is_movable()) {
                 Some(rejected) => alternative(&rejected.rejected_by, true),
                 None => alternative(&[], false),
             }
         });
         let run_destination = run_destination.flatten().map(|(group, _)| group);
         let destination = |pending: &PendingSend| match pending.message_group() {
-            _ if pending.maybe_stored => None,
+            _ if pending.maybe_stored || pending.pinned => None,
             Some(name) if misplaced.contains(name) => {
                 route.placed(name).map(|group| (group, route.queue_of(&group.name, name)))
             }
@@ -170,7 +220,7 @@ impl Shared {
                 batch.push_back((sequence, pending));
                 continue;
             };
-            queue.window.settle(sequence);
+            queue.window.settle(sequence, pending.count());
             pending.release();
             moves.push((pending, destination));
         }
@@ -212,6 +262,15 @@ impl Shared {
 
 fn is_up(group: &BrokerGroup) -> bool {
     !group.outage.is_down()
+}
+
+/// Returns the broker groups that are writable and up.
+fn working(route: &Route) -> impl Iterator<Item = &Arc<BrokerGroup>> {
+    route
+        .groups
+        .iter()
+        .filter(|known| !known.writable.is_empty() && is_up(&known.group))
+        .map(|known| &known.group)
 }
 
 /// Returns the message groups in `batch` that are placed elsewhere and have no message with an unknown outcome.

@@ -13,36 +13,41 @@
 //! Ordered messages use a queue with one request slot, so each batch waits for the previous one.
 
 mod batch_queue;
+mod checks;
+mod delay;
 mod dispatch;
+mod request;
 mod sender;
+mod submit;
+mod transaction;
 mod window;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
-use mq_protocol::v2;
+use mq_protocol::{names, v2};
 use mq_runtime::random;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::Instant;
+use tokio::sync::Semaphore;
 
 use crate::broker_group::BrokerGroup;
 use crate::client::{Client, in_range, timeout_in_range};
 use crate::core::Core;
-use crate::error::{Cause, ConfigError, InvalidMessage, NotStored, SendError};
-use crate::message::Message;
-use batch_queue::{BatchQueue, Claim, PendingSend};
+use crate::error::{Cause, ConfigError, RequestError, SendError};
+use crate::message::{Message, MessageQueue, Release};
+use batch_queue::BatchQueue;
+pub use delay::{DelayedReceipt, InvalidRecallHandle, RecallHandle};
 use dispatch::Affinities;
+pub use transaction::{Resolution, Transaction, TransactionProducer, TransactionProducerBuilder};
 use window::Window;
 
+/// Maximum number of messages in a batch.
+pub const BATCH_MESSAGES_MAX: usize = batch_queue::REQUEST_MESSAGES_MAX;
 /// Maximum bytes of queued and in-flight messages per producer.
 const BUFFER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Number of batch queues or order locks at which idle ones are evicted.
 const BATCH_QUEUES_MAX: usize = 10_000;
-/// How long past its deadline a send waits for the sender task, which is late only if the machine is stalled.
-const GRACE: Duration = Duration::from_millis(500);
 
 /// The location of an acknowledged message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +56,7 @@ pub struct SendReceipt {
     pub topic: String,
     /// The broker group that stores the message.
     pub broker_group: String,
-    /// The queue that the producer selected from the topic's route.
+    /// The queue that the producer selected from the topic's route. `None` for a message with a priority.
     pub queue: Option<u32>,
     /// The queue offset.
     pub offset: u64,
@@ -76,6 +81,8 @@ pub struct ProducerBuilder {
     timeout: Duration,
     requests_in_flight: usize,
     preserve_order: bool,
+    compression: bool,
+    slow_threshold: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -86,6 +93,10 @@ pub(crate) struct Shared {
     timeout: Duration,
     requests_in_flight: usize,
     preserve_order: bool,
+    compression: bool,
+    slow_threshold: Option<Duration>,
+    /// Replaces the client's id. Brokers address transaction checks to a client id, so each checker needs its own.
+    client_id: Option<String>,
     buffer_permits: Arc<Semaphore>,
     /// One per topic. An ordered send holds it until it is queued, so waiting for buffer space or a route
     /// cannot reorder messages.
@@ -114,6 +125,8 @@ impl ProducerBuilder {
             timeout: Duration::from_secs(10),
             requests_in_flight: 4,
             preserve_order: false,
+            compression: true,
+            slow_threshold: Some(Duration::from_millis(250)),
         }
     }
 
@@ -155,8 +168,42 @@ impl ProducerBuilder {
         self
     }
 
+    /// Compresses bodies above 4 KiB with gzip, if a sample looks compressible and the body shrinks by an eighth.
+    /// Consumers get the original body. On by default.
+    ///
+    /// ```
+    /// # let client = mq_client::Client::builder().brokers(["127.0.0.1:8081"]).build()?;
+    /// let producer = client.producer().compression(false).build()?;
+    /// # Ok::<(), mq_client::ConfigError>(())
+    /// ```
+    #[must_use]
+    pub fn compression(mut self, enabled: bool) -> Self {
+        self.compression = enabled;
+        self
+    }
+
+    /// Avoids a broker group whose last two requests took longer than `threshold` and four times as long as those of the
+    /// topic's fastest group. It gets one message per second until one is fast. Messages with a message group or a
+    /// selected queue are not affected. Defaults to 250 ms; `None` turns it off.
+    ///
+    /// ```
+    /// # let client = mq_client::Client::builder().brokers(["127.0.0.1:8081"]).build()?;
+    /// let producer = client.producer().slow_threshold(std::time::Duration::from_millis(50)).build()?;
+    /// # Ok::<(), mq_client::ConfigError>(())
+    /// ```
+    #[must_use]
+    pub fn slow_threshold(mut self, threshold: impl Into<Option<Duration>>) -> Self {
+        self.slow_threshold = threshold.into();
+        self
+    }
+
     /// Validates the settings and builds the producer.
     pub fn build(self) -> Result<Producer, ConfigError> {
+        self.build_with_client_id(None)
+    }
+
+    fn build_with_client_id(self, client_id: Option<String>) -> Result<Producer, ConfigError> {
+        self.slow_threshold.iter().try_for_each(|limit| timeout_in_range("slow threshold in ms", *limit))?;
         timeout_in_range("send timeout in ms", self.timeout)?;
         in_range("requests in flight", self.requests_in_flight as u64, 1, 64)?;
         let id = self.id.unwrap_or_else(|| random::u64().max(1));
@@ -169,6 +216,9 @@ impl ProducerBuilder {
                 timeout: self.timeout,
                 requests_in_flight: self.requests_in_flight,
                 preserve_order: self.preserve_order,
+                compression: self.compression,
+                slow_threshold: self.slow_threshold,
+                client_id,
                 buffer_permits: Arc::new(Semaphore::new(BUFFER_BYTES_MAX)),
                 order_locks: Mutex::default(),
                 queues: Mutex::default(),
@@ -196,78 +246,87 @@ impl Producer {
 
     /// Like [`send`](Self::send), but with its own timeout of 1 ms to 24 h.
     pub async fn send_within(&self, message: Message, timeout: Duration) -> Result<SendReceipt, SendError> {
-        message.check()?;
-        timeout_in_range("send timeout in ms", timeout).map_err(InvalidMessage::from)?;
-        let shared = &self.shared;
-        let started = Instant::now();
-        let deadline = started + timeout;
-        let message_id = shared.core.identity.message_id();
-        let not_stored = |why| SendError::NotStored { why, message_id: message_id.clone() };
+        Ok(self.shared.send(message, Vec::new(), Release::AtOnce, timeout).await?.receipt)
+    }
 
-        let ordered = shared.preserve_order || message.message_group.is_some();
-        // Bypass Tokio's cooperative budget, so that the first poll always joins the lock's wait queue.
-        let order_lock = ordered.then(|| {
-            tokio::time::timeout_at(
-                deadline,
-                tokio::task::unconstrained(shared.order_lock(&message).lock_owned()),
-            )
-        });
-        let order_lock = OptionFuture::from(order_lock).await.transpose();
-        let order_lock =
-            order_lock.map_err(|_| not_stored(NotStored::Unavailable(Cause::Deadline { after: timeout })))?;
+    /// Stores all of the messages or none, and returns their receipts in order.
+    ///
+    /// The messages are stored in one log entry, at consecutive offsets of one queue, so they must agree in topic, message
+    /// group, priority and queue. A batch has at most [`BATCH_MESSAGES_MAX`] messages, and their bodies total at most
+    /// [`BODY_BYTES_MAX`](crate::BODY_BYTES_MAX). An error applies to the whole batch and has the id of its first message.
+    /// Consumers receive and acknowledge the messages individually.
+    ///
+    /// Concurrent sends already share requests, so a batch is needed only for its atomicity.
+    ///
+    /// ```no_run
+    /// # async fn example(producer: mq_client::Producer) -> Result<(), mq_client::SendError> {
+    /// use mq_client::Message;
+    ///
+    /// let receipts = producer.send_batch(["debit", "credit"].map(|body| Message::new("ledger", body))).await?;
+    /// assert_eq!(receipts[1].offset, receipts[0].offset + 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn send_batch(
+        &self,
+        messages: impl IntoIterator<Item = Message>,
+    ) -> Result<Vec<SendReceipt>, SendError> {
+        let mut rest: Vec<_> = messages.into_iter().collect();
+        if rest.is_empty() {
+            return Ok(Vec::new());
+        }
+        let first = rest.remove(0);
+        let mut stored = self.shared.send(first, rest, Release::AtOnce, self.shared.timeout).await?;
+        stored.rest.insert(0, stored.receipt);
+        Ok(stored.rest)
+    }
 
-        let bytes = message.wire_bytes();
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let permit = Arc::clone(&shared.buffer_permits).acquire_many_owned(permits);
-        let permit = match tokio::time::timeout_at(deadline, permit).await {
-            Ok(Ok(permit)) => permit,
-            Ok(Err(_)) => return Err(not_stored(NotStored::Unavailable(Cause::Closed))),
-            Err(_) => {
-                let cause = Cause::Overloaded { what: "send buffer", limit: BUFFER_BYTES_MAX };
-                return Err(not_stored(NotStored::Unavailable(cause)));
-            }
-        };
+    /// Returns the writable queues of a topic in sorted order, for [`Message::queue`]. The route is cached, so calling
+    /// this for every message costs no request.
+    ///
+    /// The list changes with the topic's queues and broker groups, but not with their leaders.
+    ///
+    /// ```no_run
+    /// # async fn example(producer: mq_client::Producer) -> Result<(), Box<dyn std::error::Error>> {
+    /// use mq_client::Message;
+    ///
+    /// let (queues, customer) = (producer.queues("orders").await?, 4711);
+    /// producer.send(Message::new("orders", "paid").queue(&queues[customer % queues.len()])).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn queues(&self, topic: &str) -> Result<Vec<MessageQueue>, RequestError> {
+        self.queues_in("", topic).await
+    }
 
-        let topic =
-            v2::Resource { resource_namespace: message.namespace.clone(), name: message.topic.clone() };
-        let route = shared.core.route(&topic, deadline).await.map_err(|cause| match cause {
-            Cause::Status { .. } => not_stored(NotStored::Refused(cause)),
-            cause => not_stored(NotStored::Unavailable(cause)),
-        })?;
-        let identity = &shared.core.identity;
-        let wire = message.into_wire(-1, message_id.clone(), &identity.host, identity.now_ms());
-        let (reply, outcome) = oneshot::channel();
-        let claim = Claim::default();
-        let pending = PendingSend::new(wire, bytes, deadline, claim.clone(), reply, permit);
-        shared.dispatch(&topic, &route, pending).map_err(not_stored)?;
-        drop(order_lock);
-        wait(outcome, claim, deadline, timeout, message_id).await
+    /// Like [`queues`](Self::queues), for a topic in a namespace. Fails instead of returning an empty list.
+    pub async fn queues_in(&self, namespace: &str, topic: &str) -> Result<Vec<MessageQueue>, RequestError> {
+        let route = self.shared.route(&resource(namespace, topic)?).await?;
+        let mut queues = Vec::new();
+        for known in &route.groups {
+            queues.extend(known.writable.iter().filter_map(|id| u32::try_from(*id).ok()).map(|id| {
+                MessageQueue {
+                    namespace: namespace.to_owned(),
+                    topic: topic.to_owned(),
+                    broker_group: known.group.name.clone(),
+                    id,
+                }
+            }));
+        }
+        if queues.is_empty() {
+            let reason = "the topic has no writable queue".to_owned();
+            return Err(RequestError::Refused(Cause::NoRoute { topic: topic.to_owned(), reason }));
+        }
+        queues.sort_unstable();
+        Ok(queues)
     }
 }
 
-/// Waits for a queued send. At the deadline, `claim` decides whether the message may have been sent.
-async fn wait(
-    mut outcome: oneshot::Receiver<Result<SendReceipt, SendError>>,
-    claim: Claim,
-    deadline: Instant,
-    timeout: Duration,
-    message_id: String,
-) -> Result<SendReceipt, SendError> {
-    let cause = match tokio::time::timeout_at(deadline, &mut outcome).await {
-        Ok(Ok(outcome)) => return outcome,
-        Ok(Err(_)) => Cause::Closed,
-        Err(_) => Cause::Deadline { after: timeout },
-    };
-    if claim.take() {
-        // The message is still queued and can no longer be sent.
-        return Err(SendError::NotStored { why: NotStored::Unavailable(cause), message_id });
-    }
-    match tokio::time::timeout(GRACE, outcome).await {
-        Ok(Ok(outcome)) => outcome,
-        // The message has meanwhile moved to the queue of another broker group.
-        _ if claim.take() => Err(SendError::NotStored { why: NotStored::Unavailable(cause), message_id }),
-        _ => Err(SendError::Unknown { message_id, cause }),
-    }
+/// Validates the name of a topic.
+fn resource(namespace: &str, topic: &str) -> Result<v2::Resource, ConfigError> {
+    names::namespace(namespace)?;
+    names::topic(topic)?;
+    Ok(v2::Resource { resource_namespace: namespace.to_owned(), name: topic.to_owned() })
 }
 
 impl Shared {

@@ -38,7 +38,9 @@ enum Next {
 
 /// Sends a batch. Messages that do not fit into the window return to the queue.
 pub(crate) async fn send_batch(producer: &Arc<Shared>, queue: &BatchQueue, request: Vec<PendingSend>) {
-    let Ok((first, granted)) = tokio::time::timeout(WINDOW_WAIT, queue.window.take(request.len())).await
+    let (needed, wanted) =
+        (request.first().map_or(1, PendingSend::count), request.iter().map(PendingSend::count).sum());
+    let Ok((first, granted)) = tokio::time::timeout(WINDOW_WAIT, queue.window.take(needed, wanted)).await
     else {
         queue.requeue(request);
         if let Some(route) = producer.core.cached_route(&queue.topic, ROUTE_REFRESH_INTERVAL) {
@@ -54,35 +56,40 @@ pub(crate) async fn send_batch(producer: &Arc<Shared>, queue: &BatchQueue, reque
         request_max: usize::MAX,
         last_error: Cause::Deadline { after: producer.timeout },
     };
-    sender.assign_sequences(first, granted, request);
+    let started = Instant::now();
+    sender.assign_sequences(first, granted, request, started);
+    let measured = producer.slow_threshold.is_some() && !sender.outstanding.is_empty();
     sender.run().await;
+    if measured {
+        queue.group.latency.record(started, Instant::now());
+    }
 }
 
 struct BatchSender<'a> {
     producer: &'a Arc<Shared>,
     queue: &'a BatchQueue,
-    /// In ascending sequence order.
+    /// With their first sequences, in ascending order.
     outstanding: VecDeque<(u64, PendingSend)>,
     /// Sequences of an ordered queue that ended with an unknown outcome.
     abandoned: Vec<u64>,
-    /// Maximum messages per request. Drops to 1 after a rejection that may concern only one message.
+    /// Maximum sends per request. Drops to 1 after a rejection that may concern only one of them.
     request_max: usize,
     last_error: Cause,
 }
 
 impl BatchSender<'_> {
     /// Assigns sequences to the messages whose callers are still waiting.
-    fn assign_sequences(&mut self, first: u64, granted: usize, request: Vec<PendingSend>) {
-        let now = Instant::now();
-        let mut messages = request.into_iter();
-        while self.outstanding.len() < granted {
-            let Some(pending) = messages.next() else { break };
+    fn assign_sequences(&mut self, first: u64, granted: usize, request: Vec<PendingSend>, now: Instant) {
+        let (mut messages, mut used) = (request.into_iter().peekable(), 0);
+        while let Some(pending) = messages.next_if(|pending| used + pending.count() <= granted) {
             if pending.take(now) {
-                self.outstanding.push_back((first + self.outstanding.len() as u64, pending));
+                let sequence = first + used as u64;
+                used += pending.count();
+                self.outstanding.push_back((sequence, pending));
             }
         }
-        for unused in self.outstanding.len()..granted {
-            self.queue.window.settle(first + unused as u64);
+        if used < granted {
+            self.queue.window.settle(first + used as u64, granted - used);
         }
         self.queue.requeue(messages.collect());
     }
@@ -102,18 +109,8 @@ impl BatchSender<'_> {
             retrying = true;
             let mut request = self.next_request();
             let Some(deadline) = request.iter().map(|(_, pending)| pending.deadline).min() else { return };
-            let body = v2::SendMessageRequest {
-                messages: request.iter().map(|(_, pending)| pending.wire.clone()).collect(),
-            };
-            let header = self.header(request.first().map_or(0, |(sequence, _)| *sequence));
-            let rpc = |mut client: MessagingClient, hop: Hop| {
-                let mut request = hop.request(core, body);
-                crate::identity::put(request.metadata_mut(), headers::PRODUCER, &header.to_string());
-                crate::identity::put(request.metadata_mut(), headers::BROKER_GROUP, &self.queue.group.name);
-                async move { client.send_message(request).await }
-            };
             let started = Instant::now();
-            match leader_request.attempt(deadline, RetryPolicy::WRITE, rpc).await {
+            match self.attempt(&mut leader_request, &request, deadline).await {
                 Attempt::Response(response) => {
                     count_attempt(&mut request);
                     let metadata = ResponseMetadata::parse(response.metadata());
@@ -143,6 +140,25 @@ impl BatchSender<'_> {
                 }
             }
         }
+    }
+
+    /// Makes one SendMessage request, which the leader stores in one log entry.
+    async fn attempt(
+        &self,
+        leader_request: &mut LeaderRequest<'_>,
+        request: &[(u64, PendingSend)],
+        deadline: Instant,
+    ) -> Attempt<v2::SendMessageResponse> {
+        let mut messages = Vec::with_capacity(message_count(request));
+        messages.extend(request.iter().flat_map(|(_, pending)| pending.messages()).cloned());
+        let header = self.header(request.first().map_or(0, |(sequence, _)| *sequence));
+        let rpc = |mut client: MessagingClient, hop: Hop| {
+            let mut request = self.producer.request(hop, v2::SendMessageRequest { messages });
+            crate::identity::put(request.metadata_mut(), headers::PRODUCER, &header.to_string());
+            crate::identity::put(request.metadata_mut(), headers::BROKER_GROUP, &self.queue.group.name);
+            async move { client.send_message(request).await }
+        };
+        leader_request.attempt(deadline, RetryPolicy::WRITE, rpc).await
     }
 
     /// Moves messages to the broker groups that should store them now, and fails the rejected ones that have none.
@@ -183,7 +199,9 @@ impl BatchSender<'_> {
     /// Takes the leading run of consecutive sequences.
     fn next_request(&mut self) -> Vec<(u64, PendingSend)> {
         let adjacent = self.outstanding.iter().zip(self.outstanding.iter().skip(1));
-        let run = 1 + adjacent.take_while(|((one, _), (next, _))| one + 1 == *next).count();
+        let run = 1 + adjacent
+            .take_while(|((one, pending), (next, _))| one + pending.count() as u64 == *next)
+            .count();
         let count = run.min(self.request_max).min(self.outstanding.len());
         self.outstanding.drain(..count).collect()
     }
@@ -221,7 +239,7 @@ impl BatchSender<'_> {
         if self.queue.ordered && pending.maybe_stored {
             self.abandoned.push(sequence);
         }
-        self.queue.window.settle(sequence);
+        self.queue.window.settle(sequence, pending.count());
         pending.fail(reason);
     }
 
@@ -234,9 +252,10 @@ impl BatchSender<'_> {
         started: Instant,
     ) -> Next {
         let (mut overall, mut text) = status_of(response.status.as_ref());
-        let per_message = response.entries.len() == request.len();
+        let count = message_count(&request);
+        let per_message = response.entries.len() == count;
         if !per_message && matches!(overall, code::OK | code::MULTIPLE_RESULTS) {
-            text = format!("response has {} results for {} messages", response.entries.len(), request.len());
+            text = format!("response has {} results for {count} messages", response.entries.len());
             overall = 0;
         }
         match StatusClass::from_code(overall) {
@@ -253,18 +272,15 @@ impl BatchSender<'_> {
         }
         let mut next = Next::Now;
         let mut kept = Vec::new();
-        for (index, (sequence, mut pending)) in request.into_iter().enumerate() {
-            let entry = if per_message { response.entries.get(index) } else { None };
-            let (code, text) = match entry {
-                Some(entry) => status_of(entry.status.as_ref().or(response.status.as_ref())),
-                None => (overall, text.clone()),
-            };
+        let mut remaining = if per_message { response.entries.as_slice() } else { &[] };
+        for (sequence, mut pending) in request {
+            let entries = remaining.split_off(..pending.count()).unwrap_or_default();
+            let (code, text) = common_status(entries, &response).unwrap_or_else(|| (overall, text.clone()));
             let cause = cause(code, &text, &metadata);
             match StatusClass::from_code(code) {
                 StatusClass::Ok => {
-                    self.queue.window.settle(sequence);
-                    let offset = entry.map_or(0, |entry| entry.offset);
-                    pending.complete(&self.queue.group.name, offset);
+                    self.queue.window.settle(sequence, pending.count());
+                    pending.complete(&self.queue.group.name, entries);
                     continue;
                 }
                 StatusClass::Rejected if concerns_one_copy(code) && !pending.maybe_stored => {
@@ -291,6 +307,24 @@ impl BatchSender<'_> {
         self.requeue(kept);
         next
     }
+}
+
+/// Returns the status of one send from the entries of its messages. If they disagree, its outcome is unknown.
+fn common_status(
+    entries: &[v2::SendResultEntry],
+    response: &v2::SendMessageResponse,
+) -> Option<(i32, String)> {
+    let mut statuses =
+        entries.iter().map(|entry| status_of(entry.status.as_ref().or(response.status.as_ref())));
+    let first = statuses.next()?;
+    Some(match statuses.find(|(code, _)| *code != first.0) {
+        Some((code, _)) => (0, format!("the messages of a batch have the results {} and {code}", first.0)),
+        None => first,
+    })
+}
+
+fn message_count(request: &[(u64, PendingSend)]) -> usize {
+    request.iter().map(|(_, pending)| pending.count()).sum()
 }
 
 fn count_attempt(request: &mut [(u64, PendingSend)]) {

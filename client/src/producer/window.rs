@@ -36,22 +36,22 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Allocates 1 to `wanted` sequences, waiting if the window is full. Returns the first and the count.
-    pub(crate) async fn take(&self, wanted: usize) -> (u64, usize) {
+    /// Allocates `needed` to `wanted` sequences, waiting if the window is too full. Returns the first and the count.
+    pub(crate) async fn take(&self, needed: usize, wanted: usize) -> (u64, usize) {
         loop {
             let moved = self.moved.notified();
-            if let Some(claim) = self.try_take(wanted) {
+            if let Some(claim) = self.try_take(needed, wanted) {
                 return claim;
             }
             moved.await;
         }
     }
 
-    fn try_take(&self, wanted: usize) -> Option<(u64, usize)> {
+    fn try_take(&self, needed: usize, wanted: usize) -> Option<(u64, usize)> {
         let mut state = self.state.lock();
         let used = state.settled.len();
         let count = wanted.min((WINDOW as usize).saturating_sub(used));
-        if count == 0 {
+        if count < needed {
             return None;
         }
         let first = state.floor + used as u64;
@@ -59,16 +59,13 @@ impl Window {
         Some((first, count))
     }
 
-    /// Marks a sequence as final: it will not be sent again.
-    pub(crate) fn settle(&self, sequence: u64) {
+    /// Marks `count` sequences as final: they will not be sent again. The floor never stops between them.
+    pub(crate) fn settle(&self, first: u64, count: usize) {
         let mut state = self.state.lock();
-        let Some(index) = sequence.checked_sub(state.floor).and_then(|index| usize::try_from(index).ok())
-        else {
+        let Some(index) = first.checked_sub(state.floor).and_then(|index| usize::try_from(index).ok()) else {
             return;
         };
-        if let Some(settled) = state.settled.get_mut(index) {
-            *settled = true;
-        }
+        state.settled.iter_mut().skip(index).take(count).for_each(|settled| *settled = true);
         let before = state.floor;
         while state.settled.front() == Some(&true) {
             state.settled.pop_front();
@@ -104,50 +101,59 @@ mod tests {
     #[tokio::test]
     async fn sequences_are_dense_and_the_floor_is_the_lowest_outstanding() {
         let window = Window::default();
-        assert_eq!(window.take(3).await, (1, 3));
-        assert_eq!(window.take(2).await, (4, 2));
-        window.settle(2);
+        assert_eq!(window.take(1, 3).await, (1, 3));
+        assert_eq!(window.take(1, 2).await, (4, 2));
+        window.settle(2, 1);
         assert_eq!(window.floor(), 1);
-        window.settle(1);
+        window.settle(1, 1);
         assert_eq!(window.floor(), 3);
-        window.settle(4);
-        window.settle(5);
+        window.settle(4, 1);
+        window.settle(5, 1);
         assert_eq!(window.floor(), 3);
-        window.settle(3);
+        window.settle(3, 1);
         assert_eq!(window.floor(), 6);
-        assert_eq!(window.take(1).await, (6, 1));
+        assert_eq!(window.take(1, 1).await, (6, 1));
     }
 
     #[tokio::test]
     async fn no_sequence_is_1024_or_more_above_the_floor() {
         let window = Window::default();
-        assert_eq!(window.take(1_000).await, (1, 1_000));
-        assert_eq!(window.take(1_000).await, (1_001, 24));
-        assert_eq!(window.try_take(1), None);
-        window.settle(2);
-        assert_eq!(window.try_take(1), None, "1 is still outstanding");
-        window.settle(1);
-        assert_eq!(window.try_take(10), Some((1_025, 2)));
+        assert_eq!(window.take(1, 1_000).await, (1, 1_000));
+        assert_eq!(window.take(1, 1_000).await, (1_001, 24));
+        assert_eq!(window.try_take(1, 1), None);
+        window.settle(2, 1);
+        assert_eq!(window.try_take(1, 1), None, "1 is still outstanding");
+        window.settle(1, 1);
+        assert_eq!(window.try_take(1, 10), Some((1_025, 2)));
     }
 
     #[tokio::test]
     async fn settling_wakes_waiters_on_a_full_window() {
         let window = Window::default();
-        assert_eq!(window.take(1_024).await, (1, 1_024));
-        let waiting = window.take(1);
+        assert_eq!(window.take(1, 1_024).await, (1, 1_024));
+        let waiting = window.take(1, 1);
         tokio::pin!(waiting);
         assert!(futures::poll!(&mut waiting).is_pending());
-        window.settle(1);
+        window.settle(1, 1);
         assert_eq!(waiting.await, (1_025, 1));
+    }
+
+    #[test]
+    fn batch_gets_all_its_sequences_or_none() {
+        let window = Window::default();
+        assert_eq!(window.try_take(1, 1_020), Some((1, 1_020)));
+        assert_eq!(window.try_take(10, 10), None);
+        window.settle(1, 6);
+        assert_eq!(window.try_take(10, 20), Some((1_021, 10)));
     }
 
     #[test]
     fn settling_twice_or_out_of_range_changes_nothing() {
         let window = Window::default();
-        assert_eq!(window.try_take(2), Some((1, 2)));
-        window.settle(9);
-        window.settle(1);
-        window.settle(1);
+        assert_eq!(window.try_take(1, 2), Some((1, 2)));
+        window.settle(9, 1);
+        window.settle(1, 1);
+        window.settle(1, 1);
         assert_eq!(window.floor(), 2);
     }
 }

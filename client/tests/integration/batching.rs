@@ -79,7 +79,8 @@ async fn queues_are_selected_round_robin_and_reported_in_receipts() {
 #[tokio::test]
 async fn batches_respect_the_size_limit() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
+    let producer =
+        mock.client().producer().requests_in_flight(1).compression(false).build().expect("valid settings");
     let big: Vec<String> = (0..6).map(|i| format!("{i}{}", "x".repeat(100 * 1024))).collect();
     assert!(send_all(&producer, big).await.iter().all(Result::is_ok));
     assert!(mock.sends().iter().all(|send| send.bodies.len() <= 2));

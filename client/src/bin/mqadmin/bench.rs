@@ -67,6 +67,8 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: BenchArguments) -> C
     let producer = client
         .producer()
         .timeout(options.message_timeout())
+        // The bodies are repetitive, and the cluster must store the size that is reported.
+        .compression(false)
         .requests_in_flight(arguments.requests as usize)
         .build()?;
     let mut rows = Vec::new();
