@@ -120,6 +120,17 @@ impl<'a> LeaderRequest<'a> {
         policy: RetryPolicy,
         rpc: impl FnOnce(MessagingClient, Hop) -> R,
     ) -> Attempt<T> {
+        let core = self.core;
+        self.attempt_on_channel(deadline, policy, |channel, hop| rpc(core.messaging(channel), hop)).await
+    }
+
+    /// Like [`Self::attempt`], for a method of any service on the client port.
+    pub(crate) async fn attempt_on_channel<T, R: RpcFuture<T>>(
+        &mut self,
+        deadline: Instant,
+        policy: RetryPolicy,
+        rpc: impl FnOnce(Channel, Hop) -> R,
+    ) -> Attempt<T> {
         if !matches!(tokio::time::timeout_at(deadline, self.choose_target()).await, Ok(Some(()))) {
             return Attempt::NotSent(Cause::NoLeader { broker_group: self.group.name.clone() });
         }
@@ -136,8 +147,7 @@ impl<'a> LeaderRequest<'a> {
         };
         let started = Instant::now();
         let until = deadline.min(started + policy.attempt);
-        let rpc =
-            rpc(self.core.messaging(lease.channel.clone()), Hop { timeout: until - started, forwarded });
+        let rpc = rpc(lease.channel.clone(), Hop { timeout: until - started, forwarded });
         let (cause, timed_out) = tokio::select! {
             response = tokio::time::timeout_at(until, rpc) => match response {
                 Ok(Ok(response)) => return Attempt::Response(response),

@@ -41,7 +41,10 @@ mod response;
 mod route;
 
 pub use client::{Client, ClientBuilder};
-pub use consumer::{RECEIVE_BATCH_MAX, SimpleConsumer, SimpleConsumerBuilder};
+pub use consumer::{
+    Delivery, MessageStream, PushConsumer, PushConsumerBuilder, RECEIVE_BATCH_MAX, Settled, ShutdownTimeout,
+    SimpleConsumer, SimpleConsumerBuilder, StreamConsumerBuilder,
+};
 pub use error::{
     AckError, Cause, ConfigError, InvalidMessage, NotStored, ReceiveError, RequestError, SendError,
 };

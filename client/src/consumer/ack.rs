@@ -1,14 +1,18 @@
-//! Acks and changes of invisible duration, both of which are safe to retry.
+//! Acks, changes of invisible duration and dead-lettering, all of which are safe to retry.
 //!
 //! Invariant: an entry is reported as rejected only if no earlier attempt may have applied it.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
-use mq_protocol::v2;
+use mq_protocol::{headers, v2};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::Shared;
-use crate::broker_group::BrokerGroup;
+use super::{Origin, Shared, duration};
 use crate::core::RpcFuture;
 use crate::error::{AckError, Cause};
 use crate::leader_request::{Attempt, Hop, LeaderRequest, MessagingClient, RetryPolicy};
@@ -16,7 +20,7 @@ use crate::message::MessageView;
 use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AckKind {
+enum AckKind {
     /// Completes the delivery. A duplicate ack succeeds.
     Ack,
     /// Changes the invisible duration. A retry returns the handle created by the earlier attempt, until the
@@ -24,53 +28,170 @@ pub(super) enum AckKind {
     Change,
 }
 
+/// The result of settling a [`Delivery`](crate::Delivery). It is `Ok` once the change is durable.
+///
+/// The request proceeds whether or not this future is polled or dropped.
+#[derive(Debug)]
+pub struct Settled(oneshot::Receiver<Result<(), AckError>>);
+
+impl Future for Settled {
+    type Output = Result<(), AckError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(context).map(|sent| sent.unwrap_or(Err(AckError::Unknown(Cause::Closed))))
+    }
+}
+
+/// How a consumer ends a delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Settlement {
+    Ack,
+    /// The message becomes visible after this delay.
+    Nack(Duration),
+    DeadLetter,
+}
+
+/// Reports the result of a settlement to its caller, and that of an ack to the interceptors.
+#[derive(Debug)]
+pub(super) struct Reply {
+    caller: oneshot::Sender<Result<(), AckError>>,
+    intercepted: Option<Box<(Arc<Shared>, MessageView)>>,
+    _pending: TaskTrackerToken,
+}
+
+impl Reply {
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        message: &MessageView,
+        settlement: Settlement,
+    ) -> (Self, Settled) {
+        let (caller, result) = oneshot::channel();
+        let intercepted = (settlement == Settlement::Ack && shared.has_interceptors())
+            .then(|| Box::new((Arc::clone(shared), message.clone())));
+        (Self { caller, intercepted, _pending: shared.settling.token() }, Settled(result))
+    }
+
+    pub(super) fn send(self, result: Result<(), AckError>) {
+        if let Some((shared, message)) = self.intercepted.as_deref() {
+            shared.after_ack(message, result.as_ref().copied());
+        }
+        let _ = self.caller.send(result);
+    }
+}
+
+/// Returns an idempotency key for a change of invisible duration.
+pub(super) fn change_key() -> u64 {
+    mq_runtime::random::u64().max(1)
+}
+
 impl Shared {
-    /// Acknowledges messages that share a topic and broker group.
-    pub(super) async fn ack(&self, messages: &[&MessageView]) -> Vec<Result<(), AckError>> {
-        let Some(first) = messages.first() else { return Vec::new() };
-        let topic = first.resource().cloned().unwrap_or_default();
-        let entry = |message: &&MessageView| v2::AckMessageEntry {
-            message_id: message.message_id().to_owned(),
-            receipt_handle: message.receipt_handle().to_owned(),
-            ..Default::default()
-        };
-        let body = v2::AckMessageRequest {
-            group: Some(self.group.clone()),
-            topic: Some(topic.clone()),
-            entries: messages.iter().map(entry).collect(),
-        };
-        let group = self.core.routes.group(first.broker_group());
+    /// Acknowledges deliveries in one request and returns a result for each.
+    pub(super) async fn ack(
+        &self,
+        origin: &Origin,
+        handles: &[String],
+        deadline: Instant,
+    ) -> Vec<Result<(), AckError>> {
+        let entry =
+            |handle: &String| v2::AckMessageEntry { receipt_handle: handle.clone(), ..Default::default() };
         let rpc = |mut client: MessagingClient, hop: Hop| {
-            let request = hop.request(&self.core, body.clone());
+            let body = v2::AckMessageRequest {
+                group: Some(self.group.clone()),
+                topic: Some(origin.topic.clone()),
+                entries: handles.iter().map(entry).collect(),
+            };
+            let request = hop.request(&self.core, body);
             async move { client.ack_message(request).await }
         };
         let codes = |response: &v2::AckMessageResponse| {
-            if response.entries.len() != messages.len() {
-                return vec![status_of(response.status.as_ref()); messages.len()];
+            if response.entries.len() != handles.len() {
+                return vec![status_of(response.status.as_ref()); handles.len()];
             }
             let entries = response.entries.iter();
             entries.map(|entry| status_of(entry.status.as_ref().or(response.status.as_ref()))).collect()
         };
-        match self.settle(AckKind::Ack, &group, &topic, messages.len(), rpc, codes).await {
+        match self.settle(AckKind::Ack, origin, deadline, handles.len(), rpc, codes).await {
             Ok((_, outcomes)) => outcomes,
-            Err(error) => vec![Err(error); messages.len()],
+            Err(error) => vec![Err(error); handles.len()],
         }
     }
 
-    /// Retries a request until every entry has a final status or the timeout elapses.
-    pub(super) async fn settle<T, R: RpcFuture<T>>(
+    /// Sets a message's invisible duration and returns the message with its new receipt handle.
+    pub(super) async fn change_invisible(
+        &self,
+        message: &MessageView,
+        invisible: Duration,
+    ) -> Result<MessageView, AckError> {
+        let (origin, deadline) = (Origin::of(message), self.deadline());
+        let handle =
+            self.change(&origin, message.receipt_handle(), invisible, change_key(), deadline).await?;
+        Ok(message.with_receipt_handle(handle))
+    }
+
+    /// Sets an invisible duration and returns the new receipt handle. Requests with the same `key` are applied once.
+    pub(super) async fn change(
+        &self,
+        origin: &Origin,
+        handle: &str,
+        invisible: Duration,
+        key: u64,
+        deadline: Instant,
+    ) -> Result<String, AckError> {
+        let body = v2::ChangeInvisibleDurationRequest {
+            group: Some(self.group.clone()),
+            topic: Some(origin.topic.clone()),
+            receipt_handle: handle.to_owned(),
+            invisible_duration: Some(duration(invisible)),
+            ..Default::default()
+        };
+        let rpc = |mut client: MessagingClient, hop: Hop| {
+            let mut request = hop.request(&self.core, body.clone());
+            crate::identity::put(request.metadata_mut(), headers::CALL_KEY, &key.to_string());
+            async move { client.change_invisible_duration(request).await }
+        };
+        let codes =
+            |response: &v2::ChangeInvisibleDurationResponse| vec![status_of(response.status.as_ref())];
+        let (response, outcomes) = self.settle(AckKind::Change, origin, deadline, 1, rpc, codes).await?;
+        outcomes.into_iter().collect::<Result<(), _>>().map(|()| response.receipt_handle)
+    }
+
+    /// Moves a delivered message to the consumer group's dead-letter topic.
+    pub(super) async fn dead_letter(
+        &self,
+        origin: &Origin,
+        handle: &str,
+        deadline: Instant,
+    ) -> Result<(), AckError> {
+        let body = v2::ForwardMessageToDeadLetterQueueRequest {
+            group: Some(self.group.clone()),
+            topic: Some(origin.topic.clone()),
+            receipt_handle: handle.to_owned(),
+            ..Default::default()
+        };
+        let rpc = |mut client: MessagingClient, hop: Hop| {
+            let request = hop.request(&self.core, body.clone());
+            async move { client.forward_message_to_dead_letter_queue(request).await }
+        };
+        let codes = |response: &v2::ForwardMessageToDeadLetterQueueResponse| {
+            vec![status_of(response.status.as_ref())]
+        };
+        self.settle(AckKind::Ack, origin, deadline, 1, rpc, codes).await?.1.into_iter().collect()
+    }
+
+    /// Retries a request until every entry has a final status or the deadline passes.
+    async fn settle<T, R: RpcFuture<T>>(
         &self,
         kind: AckKind,
-        group: &Arc<BrokerGroup>,
-        topic: &v2::Resource,
+        Origin { topic, broker_group }: &Origin,
+        deadline: Instant,
         entry_count: usize,
         rpc: impl Fn(MessagingClient, Hop) -> R,
         codes: impl Fn(&T) -> Vec<(i32, String)>,
     ) -> Result<(T, Vec<Result<(), AckError>>), AckError> {
+        let group = &self.core.routes.group(broker_group);
         if group.leader().is_none() && group.members().is_empty() {
             self.core.refresh_route(topic).await;
         }
-        let deadline = Instant::now() + self.timeout;
         let mut leader_request = LeaderRequest::new(&self.core, group, topic);
         let mut maybe_applied = vec![false; entry_count];
         let mut last_error = Cause::NoLeader { broker_group: group.name.clone() };

@@ -7,27 +7,43 @@ use mq_protocol::token::ReceiptHandle;
 use mq_protocol::v2;
 use tokio::time::Instant;
 
-use super::{Shared, duration};
+use super::{Origin, Shared, duration};
 use crate::broker_group::BrokerGroup;
 use crate::error::{Cause, ReceiveError};
 use crate::leader_request::{Attempt, Hop, LeaderRequest, MessagingClient, RetryPolicy};
 use crate::message::{FilterExpression, MessageView};
 use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
 
-const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// How long a receive may exceed its long-polling time.
+pub(super) const RECEIVE_MARGIN: Duration = Duration::from_secs(3);
 
 /// One broker group's copy of a subscribed topic.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(super) struct Source {
     pub(super) topic: v2::Resource,
     pub(super) filter: FilterExpression,
     pub(super) group: Arc<BrokerGroup>,
 }
 
+impl Source {
+    pub(super) fn origin(&self) -> Origin {
+        Origin { topic: self.topic.clone(), broker_group: self.group.name.clone() }
+    }
+}
+
 pub(super) struct Receive {
     pub(super) source: Source,
     pub(super) max: usize,
     pub(super) invisible: Duration,
+    /// How long to wait for a response before probing for a new leader.
+    pub(super) probe_after: Duration,
+}
+
+/// The messages of one response, which are all from one broker group.
+pub(super) struct Batch {
+    pub(super) messages: Vec<MessageView>,
+    /// When the request was sent. The invisible duration began no earlier.
+    pub(super) requested_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -41,19 +57,27 @@ impl Shared {
     pub(super) async fn sources(&self, deadline: Instant) -> Result<Vec<Source>, ReceiveError> {
         let mut sources = Vec::new();
         for (topic, filter) in &self.subscriptions {
-            let route = self.core.route(topic, deadline).await.map_err(|cause| match cause {
-                Cause::Status { .. } => ReceiveError::Refused(cause),
-                cause => ReceiveError::Unavailable(cause),
-            })?;
-            let source = |group| Source { topic: topic.clone(), filter: filter.clone(), group };
-            sources.extend(route.readable().cloned().map(source));
+            sources.extend(self.sources_of(topic, filter, deadline).await?);
         }
         if sources.is_empty() {
-            let topic = self.subscriptions.first().map_or("", |(topic, _)| &topic.name).to_owned();
-            let reason = "the topic has no readable queue".to_owned();
-            return Err(ReceiveError::Refused(Cause::NoRoute { topic, reason }));
+            return Err(unreadable(self.subscriptions.first().map_or("", |(topic, _)| &topic.name)));
         }
         Ok(sources)
+    }
+
+    /// Returns the readable broker groups of one topic.
+    pub(super) async fn sources_of(
+        &self,
+        topic: &v2::Resource,
+        filter: &FilterExpression,
+        deadline: Instant,
+    ) -> Result<Vec<Source>, ReceiveError> {
+        let route = self.core.route(topic, deadline).await.map_err(|cause| match cause {
+            Cause::Status { .. } => ReceiveError::Refused(cause),
+            cause => ReceiveError::Unavailable(cause),
+        })?;
+        let source = |group| Source { topic: topic.clone(), filter: filter.clone(), group };
+        Ok(route.readable().cloned().map(source).collect())
     }
 
     /// Polls until `poll_end`. No attempt starts after `retry_end`, and none is awaited after `deadline`.
@@ -63,12 +87,13 @@ impl Shared {
         poll_end: Instant,
         retry_end: Instant,
         deadline: Instant,
-    ) -> Result<Vec<MessageView>, ReceiveError> {
+    ) -> Result<Batch, ReceiveError> {
         let Source { topic, group, .. } = &receive.source;
         let mut leader_request = LeaderRequest::new(&self.core, group, topic);
         let mut last_error = Cause::NoLeader { broker_group: group.name.clone() };
         while Instant::now() < retry_end {
-            let policy = RetryPolicy { attempt: deadline - Instant::now(), probe_after: PROBE_AFTER };
+            let policy = RetryPolicy { attempt: deadline - Instant::now(), probe_after: receive.probe_after };
+            let requested_at = Instant::now();
             let rpc = |client: MessagingClient, hop: Hop| {
                 let poll = poll_end.saturating_duration_since(Instant::now());
                 let request = hop.request(&self.core, self.receive_request(receive, poll));
@@ -86,7 +111,7 @@ impl Shared {
             let received = response.into_inner();
             let (code, text) = status_of(received.status.as_ref());
             if !received.messages.is_empty() || code == code::OK || code == code::MESSAGE_NOT_FOUND {
-                return Ok(received.messages.into_iter().map(|message| view(message, &group.name)).collect());
+                return Ok(Batch { messages: views(received.messages, &group.name), requested_at });
             }
             last_error = cause(code, &text, &metadata);
             match StatusClass::from_code(code) {
@@ -109,10 +134,7 @@ impl Shared {
                 broker: Some(v2::Broker { name: group.name.clone(), id: 0, endpoints: None }),
                 accept_message_types: vec![v2::MessageType::Normal.into()],
             }),
-            filter_expression: Some(v2::FilterExpression {
-                r#type: filter.kind.into(),
-                expression: filter.expression.clone(),
-            }),
+            filter_expression: Some(filter_to_wire(filter)),
             batch_size: i32::try_from(receive.max).unwrap_or(i32::MAX),
             invisible_duration: Some(duration(receive.invisible)),
             auto_renew: false,
@@ -122,11 +144,22 @@ impl Shared {
     }
 }
 
-/// Wraps a message. A broker may serve a receive from any of the topic's broker groups; the receipt handle tells which.
-fn view(message: v2::Message, polled: &str) -> MessageView {
-    let handle = message.system_properties.as_ref().and_then(|system| system.receipt_handle.as_deref());
+pub(super) fn filter_to_wire(filter: &FilterExpression) -> v2::FilterExpression {
+    v2::FilterExpression { r#type: filter.kind.into(), expression: filter.expression.clone() }
+}
+
+pub(super) fn unreadable(topic: &str) -> ReceiveError {
+    let reason = "the topic has no readable queue".to_owned();
+    ReceiveError::Refused(Cause::NoRoute { topic: topic.to_owned(), reason })
+}
+
+/// Wraps messages. A broker may serve a receive from any of the topic's broker groups; a receipt handle tells which.
+fn views(messages: Vec<v2::Message>, polled: &str) -> Vec<MessageView> {
+    let handle =
+        messages.first().and_then(|first| first.system_properties.as_ref()?.receipt_handle.as_deref());
     let handle = handle.and_then(|handle| ReceiptHandle::decode(handle).ok());
-    MessageView::new(message, handle.as_ref().map_or(polled, |handle| &handle.broker_group))
+    let broker_group = handle.as_ref().map_or(polled, |handle| &handle.broker_group);
+    messages.into_iter().map(|message| MessageView::new(message, broker_group)).collect()
 }
 
 /// Reads a response stream to its end. If the stream fails, messages that already arrived are still returned.

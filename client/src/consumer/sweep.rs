@@ -13,15 +13,14 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::receive::{Receive, Source};
-use super::{Shared, SimpleConsumer};
+use super::Shared;
+use super::receive::{RECEIVE_MARGIN, Receive, Source};
 use crate::error::{Cause, ReceiveError};
 use crate::message::MessageView;
 use crate::response::concerns_one_copy;
 use crate::route::ROUTE_TTL;
 
-/// How long a receive may exceed its long-polling time.
-const RECEIVE_MARGIN: Duration = Duration::from_secs(3);
+const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// The long-polling time of one round, which several sources share.
 const ROUND: Duration = Duration::from_millis(600);
 /// Minimum long-polling time per source, which limits the request rate of a consumer with many sources.
@@ -148,7 +147,7 @@ impl Shared {
                 if !late.is_empty() {
                     return Ok(late);
                 }
-                let receive = Receive { source: source.clone(), max, invisible };
+                let receive = Receive { source: source.clone(), max, invisible, probe_after: PROBE_AFTER };
                 let until = poll_end.min(Instant::now() + slice);
                 let result = match sources.len() {
                     1 => Some(self.poll_only_source(&receive, until).await),
@@ -216,14 +215,13 @@ impl Shared {
         if remaining.abs_diff(invisible) <= invisible / TOLERANCE_DIVISOR {
             return Some(late.message.clone());
         }
-        let consumer = SimpleConsumer { shared: Arc::clone(self) };
-        let change = consumer.change_invisible(&late.message, invisible);
+        let change = self.change_invisible(&late.message, invisible);
         tokio::time::timeout_at(deadline.min(now + RENEWAL_WAIT), change).await.ok()?.ok()
     }
 
     async fn poll_only_source(&self, receive: &Receive, until: Instant) -> Polled {
         let deadline = until + RECEIVE_MARGIN;
-        let result = self.receive_from(receive, until, deadline, deadline).await;
+        let result = self.receive_from(receive, until, deadline, deadline).await.map(|batch| batch.messages);
         self.sweep.0.lock().record(&receive.source, &result);
         result
     }
@@ -243,7 +241,10 @@ impl Shared {
         };
         let until = if failing { now } else { until.max(now) };
         let (shared, overdue, give_up) = (Arc::clone(self), until + PATIENCE, until + RECEIVE_MARGIN);
-        let mut poll = Box::pin(async move { shared.receive_from(&receive, until, overdue, give_up).await });
+        let mut poll =
+            Box::pin(
+                async move { Ok(shared.receive_from(&receive, until, overdue, give_up).await?.messages) },
+            );
         if !failing && let Ok(result) = tokio::time::timeout_at(overdue.min(deadline), &mut poll).await {
             self.sweep.0.lock().record(&source, &result);
             return Some(result);

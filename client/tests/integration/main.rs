@@ -11,3 +11,4 @@ mod mock;
 mod operator_input;
 mod receive;
 mod send;
+mod stream;
