@@ -1,11 +1,15 @@
 //! Compile-time checks of the public API.
 
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use mq_client::admin::{MemberGroup, Replacement};
-use mq_client::{Client, Message};
+use mq_client::{Client, ClientBuilder, Message, MessageView, Resolution, SendReceipt};
 
 fn assert_send(_: impl Future + Send) {}
+
+const fn assert_auto_traits<T: Send + Sync + Unpin + UnwindSafe + RefUnwindSafe>() {}
+const _: () = assert_auto_traits::<(ClientBuilder, Message, MessageView, SendReceipt)>();
 
 /// The futures are never polled, so nothing is sent.
 #[test]
@@ -15,6 +19,19 @@ fn futures_can_be_spawned() {
     let replacement =
         Replacement { old: 1, node: String::new(), raft_address: String::new(), within: Duration::ZERO };
     assert_send(client.producer().build().expect("valid settings").send(Message::new("t", "body")));
+    let producer = client.producer().build().expect("valid settings");
+    assert_send(producer.send_batch([Message::new("t", "body")]));
+    assert_send(async {
+        producer
+            .recall(&producer.send_after(Message::new("t", "body"), Duration::ZERO).await.ok()?.recall_handle)
+            .await
+            .ok()
+    });
+    assert_send(async {
+        let producer =
+            client.producer().transactional(|_| async { Resolution::Unknown }).start().await.ok()?;
+        producer.prepare(Message::new("t", "body")).await.ok()?.commit().await.ok()
+    });
     assert_send(admin.cluster_status());
     assert_send(admin.put_topic(Default::default()));
     assert_send(admin.list_given_up(Default::default()));

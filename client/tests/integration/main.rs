@@ -9,6 +9,7 @@ mod cli;
 mod mock;
 #[cfg(feature = "cli")]
 mod operator_input;
+mod producer_features;
 mod receive;
 mod send;
 mod stream;
