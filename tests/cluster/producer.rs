@@ -13,6 +13,8 @@ use mq_client::{
     Client, FilterExpression, Interceptor, Message, MessageQueue, MessageView, Producer, RecallHandle,
     RequestError, Resolution, SendError, SendReceipt,
 };
+use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
+use mq_protocol::{headers, v2};
 use mq_tests::{Cluster, ClusterBuilder, CommandExt, TIMEOUT, block_on, wait_until};
 use tokio::sync::watch;
 
@@ -294,6 +296,50 @@ async fn compression(failover: &Failover<'_>) {
         assert!(message.body() == &bodies[index], "body {index} differs");
         assert_eq!(message.stored_size() < bodies[index].len(), index < 2, "body {index}");
     }
+    let receipt = &rounds[0][0];
+    for (language, version, inflated) in
+        [("JAVA", "5.2.0", false), ("RUST", "5.0.0", true), ("RUST", "raftmq-0.1.0", true)]
+    {
+        let message = pull_as(failover.cluster, receipt, language, version).await;
+        let encoding = message.system_properties.expect("always set").body_encoding();
+        let expected = if inflated { v2::Encoding::Identity } else { v2::Encoding::Gzip };
+        assert_eq!((encoding, message.body == bodies[0]), (expected, inflated), "{language} {version}");
+    }
+}
+
+/// Reads a stored message with the headers of another client.
+async fn pull_as(cluster: &Cluster, receipt: &SendReceipt, language: &str, version: &str) -> v2::Message {
+    let resource = |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
+    let mut request = tonic::Request::new(v2::PullMessageRequest {
+        group: resource("readers"),
+        message_queue: Some(v2::MessageQueue {
+            topic: resource(&receipt.topic),
+            id: receipt.queue.expect("selected").cast_signed(),
+            broker: Some(v2::Broker { name: receipt.broker_group.clone(), ..Default::default() }),
+            ..Default::default()
+        }),
+        offset: receipt.offset.cast_signed(),
+        batch_size: 1,
+        long_polling_timeout: Some(prost_types::Duration { seconds: 5, nanos: 0 }),
+        ..Default::default()
+    });
+    request.set_timeout(TIMEOUT);
+    for (key, value) in
+        [(headers::CLIENT_ID, "other"), (headers::LANGUAGE, language), (headers::CLIENT_VERSION, version)]
+    {
+        request.metadata_mut().insert(key, value.parse().expect("a valid header"));
+    }
+    let client = MessagingServiceClient::connect(format!("http://{}", cluster.address("b2", "client"))).await;
+    let mut stream = client.expect("connected").pull_message(request).await.expect("a response").into_inner();
+    loop {
+        match stream.message().await.expect("a response").expect("a message").content {
+            Some(v2::pull_message_response::Content::Message(message)) => return message,
+            Some(v2::pull_message_response::Content::Status(status)) => {
+                assert_eq!(status.code, 20_000, "{status:?}")
+            }
+            _ => {}
+        }
+    }
 }
 
 #[derive(Clone, Default)]
@@ -324,6 +370,11 @@ async fn interceptors(failover: &Failover<'_>) {
     for message in failover.receive("traced", receipts.len()).await {
         assert_eq!(message.property("span"), Some(text(&message).as_str()));
     }
+    let batch =
+        producer.send_batch(["a", "b"].map(|body| Message::new("traced", body))).await.expect("stored");
+    producer.send(Message::new("traced", "")).await.expect_err("the body is empty");
+    let expected: Vec<_> = batch.into_iter().map(Some).chain([None]).collect();
+    assert_eq!(tracer.finished.lock().expect("not poisoned")[receipts.len()..], expected);
 }
 
 /// Relays connections to `target`, and delays what clients write while `slow` is set.

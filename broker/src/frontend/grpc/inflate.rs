@@ -1,4 +1,4 @@
-//! Inflates the bodies that remoting producers have compressed.
+//! Inflates the bodies that a gRPC consumer cannot.
 //!
 //! A message is inflated only when the transport asks for it, so a response holds one inflated body at a time.
 
@@ -10,13 +10,17 @@ use mq_protocol::message::digest::md5_upper_hex;
 use mq_protocol::v2;
 use mq_remoting::compression::{Codec, Reader};
 
-use crate::model::Delivery;
+use crate::model::{ClientInfo, Delivery};
 use crate::service::BrokerService;
 
 /// Returns, for each delivery, the codec of a body that must be inflated.
-pub(super) fn codecs(deliveries: &[Delivery]) -> Vec<Option<Codec>> {
-    let codec =
-        |delivery: &Delivery| Reader::Grpc.unreadable(Record::parse(&delivery.record).ok()?.system_flag);
+pub(super) fn codecs(deliveries: &[Delivery], client: &ClientInfo) -> Vec<Option<Codec>> {
+    // The official Rust client and the first release of RaftMQ's own ignore the encoding of a body.
+    let reads_gzip = client.language != "RUST" || client.version.ends_with("+gzip");
+    let codec = |delivery: &Delivery| {
+        let flag = Record::parse(&delivery.record).ok()?.system_flag;
+        Reader::Grpc.unreadable(flag).or_else(|| Reader::Zlib.unreadable(flag).filter(|_| !reads_gzip))
+    };
     deliveries.iter().map(codec).collect()
 }
 

@@ -32,7 +32,7 @@ impl GrpcFrontend {
             handles.extend(
                 deliveries.iter().filter(|_| tracked).map(|delivery| delivery.receipt_handle.clone()),
             );
-            codecs = inflate::codecs(&deliveries);
+            codecs = inflate::codecs(&deliveries, &call.cx.client);
             encode_messages(&topic, deliveries)
         });
         let result = result.await;
@@ -71,7 +71,7 @@ impl GrpcFrontend {
                 let detail = format!("{offset}; continue at {}", pulled.next_offset);
                 return Err(BrokerError::OffsetOutOfRange { detail }.into());
             }
-            codecs = inflate::codecs(&pulled.messages);
+            codecs = inflate::codecs(&pulled.messages, &call.cx.client);
             let messages = encode_messages(&topic, pulled.messages)?;
             next_offset = Some(pulled.next_offset);
             Ok(messages)
