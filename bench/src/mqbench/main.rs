@@ -151,6 +151,7 @@ async fn run(command: &Command, options: &Options) -> Result<Report> {
         (Command::Drain(_), Protocol::Native) => native::drain(options).await,
         (Command::Drain(_), Protocol::Grpc) => grpc::drain(options).await,
         (Command::EndToEnd(_), Protocol::Native) => native::end_to_end(options).await,
+        (Command::Transact(_), Protocol::Native) => native::transact(options).await,
         (_, protocol) => bail!("this workload is not available with the protocol {protocol:?}"),
     }
 }

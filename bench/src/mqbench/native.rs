@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mq_bench::deliveries::{self, Deliveries};
 use mq_bench::load::{self, Sender};
 use mq_bench::meter::Report;
-use mq_client::{Client, FilterExpression, Message, Producer};
+use mq_client::{Client, FilterExpression, Message, Producer, Resolution, TransactionProducer};
 use mq_protocol::v2::MessageType;
 
 use crate::{Options, resources};
@@ -32,6 +32,23 @@ impl Sender for Sends {
         self.producer.send(Message::new(&self.topics[number as usize % self.topics.len()], body)).await?;
         Ok(())
     }
+}
+
+struct Transactions {
+    producer: TransactionProducer,
+    topic: String,
+}
+
+impl Sender for Transactions {
+    async fn send(&self, _: u64, body: Bytes) -> Result<()> {
+        Ok(self.producer.prepare(Message::new(&self.topic, body)).await?.commit().await?)
+    }
+}
+
+pub(crate) async fn transact(options: &Options) -> Result<Report> {
+    let (client, topic) = (resources::create(options, MessageType::Transaction, 0).await?, resources::name(options, 0));
+    let producer = client.producer().transactional(|_| async { Resolution::Commit }).topic(&topic).start().await?;
+    options.measure(Transactions { producer, topic }).await
 }
 
 pub(crate) async fn send(options: &Options) -> Result<Report> {
