@@ -37,7 +37,7 @@ class Usage:
 
 def idle(cluster: Cluster, duration_s: float) -> Sample:
     # Lets the work of the previous case end.
-    time.sleep(duration_s)
+    time.sleep(2 * duration_s)
     usage = Usage(cluster, [])
     time.sleep(3 * duration_s)
     return usage.finish() | {"messages": 0, "seconds": 3 * duration_s, "errors": 0}
@@ -47,6 +47,8 @@ def measure(cluster: Cluster, case: Case, warm_up_s: float, duration_s: float) -
     if case.workload == "idle":
         return idle(cluster, duration_s)
     options = cluster.options | case.options
+    if cluster.bulk_connections > 1 and int(options.get("in-flight", 0)) * int(options.get("size", 1024)) >= 2**20:
+        options["connections"] = cluster.bulk_connections
     if case.workload != "drain":
         options |= {"warm-up": f"{warm_up_s * 1000:.0f}ms", "duration": f"{duration_s * 1000:.0f}ms"}
     with ExitStack() as stack:
@@ -60,3 +62,9 @@ def measure(cluster: Cluster, case: Case, warm_up_s: float, duration_s: float) -
         usage = Usage(cluster, [driver.pid])
         expect("end")
         return usage.finish() | json.loads(driver.read_line(SILENCE_MAX_S))
+
+
+def warm_up(cluster: Cluster, seconds: float) -> None:
+    """Load a JVM peer for `seconds`, with each of its warm-up's numbers in flight."""
+    for in_flight in cluster.warm_up_in_flight if seconds else ():
+        measure(cluster, Case("warm-up", "warm-up", (), "send", {"in-flight": in_flight}), 0, seconds / len(cluster.warm_up_in_flight))

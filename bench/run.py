@@ -11,9 +11,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
-from dataclasses import asdict, replace
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
@@ -22,12 +22,13 @@ import plot
 import report
 import systems
 from cases import BY_NAME, CASES, SYSTEMS, Case
-from measure import measure
+from measure import measure, warm_up
 from processes import BenchError, run
 from report import Sample
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftmq"
 RELEASE = Path(os.environ.get("CARGO_TARGET_DIR") or CACHE / "target") / "release"
+FAILURES = (BenchError, OSError, subprocess.TimeoutExpired)
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -62,7 +63,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--rounds", type=bounded(int, 1, 100), default=3, help="default: %(default)s")
     add("--duration", type=bounded(float, 0.1, 600), default=3, help="seconds of each measurement (default: %(default)s)")
     add("--warm-up", type=bounded(float, 0, 600), default=1, help="seconds of load before each measurement (default: %(default)s)")
-    add("--jvm-warm-up", type=bounded(float, 0, 600), default=40, help="seconds of load after a JVM peer starts (default: %(default)s)")
+    add("--jvm-warm-up", type=bounded(float, 0, 10), default=1, metavar="FACTOR", help="scales the warm-up of RocketMQ (40 s) and Kafka (100 s)")
     add("--bin", type=absolute, default=RELEASE, help="directory of RaftMQ's binaries (default: %(default)s)")
     add("--previous-bin", type=absolute, help="directory of the binaries of b51986c (default: built from the Git history)")
     add("--mqbench", type=absolute, default=RELEASE / "mqbench", help="the load generator (default: %(default)s)")
@@ -109,40 +110,55 @@ def describe(arguments: argparse.Namespace) -> dict[str, Any]:
         "binaries": str(arguments.bin),
         "machine": f"{len(os.sched_getaffinity(0))} CPUs ({model}), {memory:.0f} GiB, {file_system(arguments.data)}, Linux {platform.release()}",
         "rounds": arguments.rounds,
-        "seconds": f"{arguments.duration:g} measured after {arguments.warm_up:g} of warm-up; JVM peers {arguments.jvm_warm_up:g} more",
+        "seconds": f"{arguments.duration:g} measured after {arguments.warm_up:g} of warm-up; JVM warm-up × {arguments.jvm_warm_up:g}",
     }
 
 
 def keep_logs(directory: Path, destination: Path) -> None:
     destination.mkdir(parents=True, exist_ok=True)
+    print(f"keeping logs in {destination}", file=sys.stderr)
     for log in (*directory.glob("*.log"), *directory.glob("cluster/*/log")):
         shutil.copy(log, destination / "-".join(log.relative_to(directory).parts))
 
 
-def run_cluster(arguments: argparse.Namespace, system: str, installed: Path, cases: list[Case], done: Callable[[Case, Sample], None]) -> None:
+@contextmanager
+def started(arguments: argparse.Namespace, system: str, installed: Path, broker_groups: int) -> Iterator[systems.Cluster]:
     with tempfile.TemporaryDirectory(prefix="data-", dir=arguments.data) as directory, ExitStack() as stack:
         try:
-            cluster = systems.START[system](systems.Site(stack, Path(directory), installed, arguments.mqbench, cases[0].broker_groups))
-            if cluster.jvm and arguments.jvm_warm_up:
-                for in_flight in (1024, 128):
-                    measure(cluster, replace(cases[0], options={"in-flight": in_flight}), 0, arguments.jvm_warm_up / 2)
-            for case in cases:
-                # The previous case's dirty pages and deleted files must not cost this one.
-                os.sync()
-                done(case, measure(cluster, case, arguments.warm_up, arguments.duration))
-        except (BenchError, OSError, subprocess.TimeoutExpired) as error:
-            keep_logs(Path(directory), arguments.out / "logs")
-            raise BenchError(f"{system}: {error}\nlogs: {arguments.out / 'logs'}") from error
+            cluster = systems.START[system](systems.Site(stack, Path(directory), installed, arguments.mqbench, broker_groups))
+            warm_up(cluster, cluster.jvm_warm_up_s * arguments.jvm_warm_up)
+            yield cluster
+        except FAILURES:
+            keep_logs(Path(directory), arguments.out / "logs" / system)
+            raise
+
+
+def signal_brokers(cluster: systems.Cluster, number: signal.Signals) -> None:
+    for pid in cluster.brokers:
+        os.kill(pid, number)
 
 
 def run_rounds(arguments: argparse.Namespace, installed: dict[str, Path], samples: list[Sample]) -> None:
-    for round_number in range(1, arguments.rounds + 1):
-        for system, cases in plan(arguments, round_number):
-            def done(case: Case, sample: Sample, system: str = system, round_number: int = round_number) -> None:
-                samples.append({"case": case.name, "system": system, "round": round_number} | sample)
-                print(report.progress(samples[-1]), file=sys.stderr)
-
-            run_cluster(arguments, system, installed[system], cases, done)
+    frozen: dict[str, systems.Cluster] = {}
+    starts = [(number, *start) for number in range(1, arguments.rounds + 1) for start in plan(arguments, number)]
+    with ExitStack() as whole_run:
+        for round_number, system, cases in starts:
+            with ExitStack() as turn:
+                if cluster := frozen.get(system):
+                    signal_brokers(cluster, signal.SIGCONT)
+                    warm_up(cluster, cluster.jvm_warm_up_s * arguments.jvm_warm_up / 10)
+                else:
+                    cluster = turn.enter_context(started(arguments, system, installed[system], cases[0].broker_groups))
+                for case in cases:
+                    # The previous case's dirty pages and deleted files must not cost this one.
+                    os.sync()
+                    sample = measure(cluster, case, arguments.warm_up, arguments.duration)
+                    samples.append({"case": case.name, "system": system, "round": round_number} | sample)
+                    print(report.progress(samples[-1]), file=sys.stderr)
+                if cluster.freezable:
+                    signal_brokers(cluster, signal.SIGSTOP)
+                    frozen[system] = cluster
+                    whole_run.push(turn.pop_all())
 
 
 def write(out: Path, about: dict[str, Any], samples: list[Sample]) -> None:
@@ -185,7 +201,7 @@ def main() -> int:
         signal.signal(number, interrupt)
     try:
         benchmark(parse_arguments())
-    except (BenchError, OSError) as error:
+    except FAILURES as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:

@@ -13,8 +13,6 @@ from processes import BenchError, Child, Command, free_ports, run, wait_until
 ROOT = Path(__file__).resolve().parents[1]
 HOST = "127.0.0.1"
 NODES = (0, 1, 2)
-# Several producers are the peers' favourable setting; see README.md.
-PEER_CONNECTIONS = 4
 
 
 @dataclass
@@ -24,7 +22,13 @@ class Cluster:
     drive: Callable[[ExitStack, list[str]], Child]
     options: Options
     name_servers: list[int] = field(default_factory=list)
-    jvm: bool = False
+    # Seconds of load until the JVMs have compiled their hot paths, on two cores.
+    jvm_warm_up_s: float = 0
+    warm_up_in_flight: tuple[int, ...] = ()
+    # Whether the cluster recovers from SIGSTOP, and so can stay warm between rounds.
+    freezable: bool = False
+    # Connections with 1 MiB or more in flight. Otherwise every system is fastest with one.
+    bulk_connections: int = 1
 
 
 @dataclass
@@ -137,7 +141,9 @@ def kafka(site: Site) -> Cluster:
         driver.write_line(" ".join(arguments))
         return driver
 
-    return Cluster([broker.pid for broker in brokers], drive, {"address": ",".join(clients)}, jvm=True)
+    # A JVM compiles a method after a number of calls, and Kafka makes the most calls with small batches.
+    return Cluster([broker.pid for broker in brokers], drive, {"address": ",".join(clients)},
+                   jvm_warm_up_s=100, warm_up_in_flight=(1024, 16, 1, 16, 1, 128), freezable=True, bulk_connections=4)
 
 
 def rocketmq(site: Site, durability: dict[str, object]) -> Cluster:
@@ -175,7 +181,8 @@ def rocketmq(site: Site, durability: dict[str, object]) -> Cluster:
     for broker in brokers:
         broker.await_log("boot success")
     options: Options = {"address": f"{HOST}:{name_ports[0]}", "protocol": "remoting"}
-    return Cluster([broker.pid for broker in brokers], site.driver(site.mqbench), options, [server.pid for server in name_servers], jvm=True)
+    return Cluster([broker.pid for broker in brokers], site.driver(site.mqbench), options, [server.pid for server in name_servers],
+                   jvm_warm_up_s=40, warm_up_in_flight=(128, 1024, 16, 128), bulk_connections=4)
 
 
 START: dict[str, Callable[[Site], Cluster]] = {

@@ -1,19 +1,23 @@
 //! Workloads that use mq-client with its default settings.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _};
 use mq_bench::deliveries::{self, Deliveries};
 use mq_bench::load::{self, Sender};
 use mq_bench::meter::Report;
-use mq_client::{Client, FilterExpression, Message, Producer, Resolution, TransactionProducer};
+use mq_client::{
+    Client, Delivery, FilterExpression, Message, Producer, ReceiveError, Resolution, TransactionProducer,
+};
 use mq_protocol::v2::MessageType;
 
 use crate::{Options, resources};
 
 const FILL_IN_FLIGHT: u32 = 1024;
+/// The NATS consumer has the same limit.
+const ACKS_PENDING_MAX: usize = 65_536;
 
 struct Sends {
     producer: Producer,
@@ -46,8 +50,10 @@ impl Sender for Transactions {
 }
 
 pub(crate) async fn transact(options: &Options) -> Result<Report> {
-    let (client, topic) = (resources::create(options, MessageType::Transaction, 0).await?, resources::name(options, 0));
-    let producer = client.producer().transactional(|_| async { Resolution::Commit }).topic(&topic).start().await?;
+    let (client, topic) =
+        (resources::create(options, MessageType::Transaction, 0).await?, resources::name(options, 0));
+    let producer =
+        client.producer().transactional(|_| async { Resolution::Commit }).topic(&topic).start().await?;
     options.measure(Transactions { producer, topic }).await
 }
 
@@ -75,24 +81,18 @@ pub(crate) async fn end_to_end(options: &Options) -> Result<Report> {
 /// Starts one consumer with its own connections, as in a separate application.
 fn consume(options: &Options, group: u32, deliveries: Arc<Deliveries>) -> Result<()> {
     let client = Client::builder().name_servers(&options.address).build()?;
-    let consumer = client.simple_consumer(resources::name(options, group));
-    let consumer =
-        Arc::new(consumer.subscribe(resources::name(options, 0), FilterExpression::all()).build()?);
-    for _ in 0..16 {
-        let (consumer, deliveries) = (consumer.clone(), deliveries.clone());
-        tokio::spawn(async move {
-            loop {
-                let messages =
-                    match consumer.receive(32, Duration::from_secs(60), Duration::from_secs(10)).await {
-                        Ok(messages) => messages,
-                        Err(error) => return deliveries.failed(error),
-                    };
-                messages.iter().for_each(|message| deliveries.received(message.body()));
-                for outcome in consumer.ack_all(&messages).await {
-                    outcome.map_or_else(|error| deliveries.failed(error), |()| deliveries.acked());
-                }
-            }
-        });
-    }
+    let consumer = client.stream_consumer(resources::name(options, group));
+    let messages = consumer.subscribe(resources::name(options, 0), FilterExpression::all()).messages()?;
+    tokio::spawn(async move {
+        let handle = async |delivery: Result<Delivery, ReceiveError>| {
+            let delivery = delivery?;
+            deliveries.received(delivery.body());
+            anyhow::Ok(delivery.ack().await?)
+        };
+        let count = |outcome: Result<()>| {
+            outcome.map_or_else(|error| deliveries.failed(error), |()| deliveries.acked())
+        };
+        messages.for_each_concurrent(ACKS_PENDING_MAX, |delivery| handle(delivery).map(count)).await;
+    });
     Ok(())
 }
