@@ -42,8 +42,9 @@ mod route;
 
 pub use client::{Client, ClientBuilder};
 pub use consumer::{
-    Delivery, MessageStream, PushConsumer, PushConsumerBuilder, RECEIVE_BATCH_MAX, Settled, ShutdownTimeout,
-    SimpleConsumer, SimpleConsumerBuilder, StreamConsumerBuilder,
+    Delivery, MessageStream, PullConsumer, PullConsumerBuilder, PullError, PushConsumer, PushConsumerBuilder,
+    RECEIVE_BATCH_MAX, SeekTo, Settled, ShutdownTimeout, SimpleConsumer, SimpleConsumerBuilder,
+    StreamConsumerBuilder,
 };
 pub use error::{
     AckError, Cause, ConfigError, InvalidMessage, NotStored, ReceiveError, RequestError, SendError,

@@ -12,6 +12,7 @@ mod producer;
 mod raw_client;
 mod remoting;
 mod restart;
+mod rust_consumers;
 mod scale_out;
 mod setup_script;
 mod upgrade;

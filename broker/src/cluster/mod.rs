@@ -9,5 +9,6 @@ mod legacy;
 pub(crate) mod operations;
 pub(crate) mod other_brokers;
 pub(crate) mod published;
+mod queue_sharing;
 pub mod registration;
 pub mod routes;

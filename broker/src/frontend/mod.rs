@@ -15,6 +15,7 @@ use mq_node::listener::{Bound, Limits, Listener};
 use mq_node::tls::Security;
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
 use mq_protocol::cluster::placement_admin_server::PlacementAdminServer;
+use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::forward::forwarding_server::{self, ForwardingServer};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use tokio_util::sync::CancellationToken;
@@ -40,8 +41,9 @@ pub(crate) fn routes(admin: &Arc<AdminService>, remoting: Arc<RemotingFrontend>)
     }
     let service = Arc::clone(&admin.broker);
     let pending = Arc::new(PendingResponses::new(service.config.limits.unread_bytes_max));
-    let messaging =
-        limited!(MessagingServiceServer::new(GrpcFrontend::new(Arc::clone(&service), Arc::clone(&pending))));
+    let grpc = Arc::new(GrpcFrontend::new(Arc::clone(&service), Arc::clone(&pending)));
+    let sharing = limited!(QueueSharingServer::from_arc(Arc::clone(&grpc)));
+    let messaging = limited!(MessagingServiceServer::from_arc(grpc));
     let messaging = WithGroupIds { inner: messaging, groups: Arc::clone(&service.cluster.groups) };
     let groups = Arc::clone(admin);
     let members =
@@ -51,8 +53,9 @@ pub(crate) fn routes(admin: &Arc<AdminService>, remoting: Arc<RemotingFrontend>)
         .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending, remoting })))
         .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
+        .add_service(sharing.clone())
         .add_service(members);
-    (Routes::new(messaging), api)
+    (Routes::new(messaging).add_service(sharing), api)
 }
 
 /// Serves `routes`, limiting the number of protobuf fields in each request before it is decoded. Requests wait for

@@ -2,6 +2,7 @@
 
 mod assignment;
 mod list;
+mod queue_sharing;
 mod upkeep;
 
 use std::sync::Arc;

@@ -225,10 +225,6 @@ impl BrokerService {
     ) -> Result<Vec<Delivery>> {
         let (PopRequest { group, topic, .. }, cx) = (request, &poll.cx);
         self.clients.touch(&cx.client.id);
-        // A receive with an outdated route must not create another copy of the topic.
-        if broker.topic(&topic.namespace, &topic.name).is_none() && !self.cluster.copies(topic).is_empty() {
-            broker.require_topic(lookup(topic, false, term, self.commit_by(cx))).await?;
-        }
         let known = self.require_subscription(cx, broker, group, topic, term).await?;
         let receive = poll.to_receive(request, self.invisible(request)?);
         let consumer = &broker.open()?.consumer;
@@ -250,6 +246,10 @@ impl BrokerService {
         term: Term,
     ) -> Result<Arc<Topic>> {
         let deadline = self.commit_by(cx);
+        // A consumer with an outdated route must not create another copy of the topic.
+        if broker.topic(&topic.namespace, &topic.name).is_none() && !self.cluster.copies(topic).is_empty() {
+            broker.require_topic(lookup(topic, false, term, deadline)).await?;
+        }
         let topic =
             broker.require_topic(lookup(topic, self.config.auto_create_topics, term, deadline)).await?;
         self.require_consumer_group(broker, group, &topic, term, deadline).await?;

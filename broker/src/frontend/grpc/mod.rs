@@ -6,6 +6,7 @@ mod decode;
 mod inflate;
 mod language;
 mod namespace;
+mod queue_sharing;
 mod route;
 mod streaming;
 mod telemetry;

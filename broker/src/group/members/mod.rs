@@ -5,6 +5,7 @@
 
 pub(crate) mod contacts;
 mod locks;
+pub(crate) mod queue_sharing;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +32,7 @@ const ITEMS_PER_FRAME: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
     pub contacts: Mutex<Contacts>,
+    rosters: Mutex<queue_sharing::Rosters>,
     /// Consumer groups with a new retry topic that the name servers do not have yet, and the log index of its creation.
     unrouted: Mutex<BTreeMap<String, u64>>,
     /// Log index of the last topic change that the name servers have.
