@@ -1,5 +1,10 @@
 //! `mqbench`: generates load for RaftMQ, RocketMQ and the bare replicated log, and runs that log's members.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a load generator uses Tokio and the clock as an application does"
+)]
+
 mod grpc;
 mod native;
 mod remoting;
