@@ -192,3 +192,23 @@ async fn invalid_settings_are_rejected() {
     let started = push.start(|_| async { Ok::<_, String>(()) }).await;
     assert!(matches!(started, Err(ReceiveError::Invalid(_))), "{started:?}");
 }
+
+/// Compiles only if the consumers can be used from spawned tasks.
+#[test]
+fn consumers_can_be_spawned() {
+    fn is_send(_: impl Future + Send) {}
+    let client = Client::builder().brokers(["127.0.0.1:1"]).build().expect("valid settings");
+    is_send(async move {
+        let mut messages = builder(&client).messages()?;
+        next(&mut messages).await.ack().await?;
+        messages.close().await;
+        client.push_consumer("g").start(|_| async { Ok::<_, String>(()) }).await?.shutdown().await?;
+        let queues = client.pull_consumer("g").queues().await?;
+        let mut pull = client.pull_consumer("g").start().await?;
+        pull.poll(1, SECOND).await?;
+        pull.seek(&queues[0], mq_client::SeekTo::End).await?;
+        pull.committed(&queues[0]).await?;
+        pull.commit().await?;
+        Ok::<_, Box<dyn std::error::Error + Send + Sync>>(pull.close().await?)
+    });
+}
