@@ -61,7 +61,9 @@ def measure(cluster: Cluster, case: Case, warm_up_s: float, duration_s: float) -
         expect("begin")
         usage = Usage(cluster, [driver.pid])
         expect("end")
-        return usage.finish() | json.loads(driver.read_line(SILENCE_MAX_S))
+        used = usage.finish()
+        result: Sample = json.loads(driver.read_line(SILENCE_MAX_S))
+        return used | result
 
 
 def warm_up(cluster: Cluster, seconds: float) -> None:

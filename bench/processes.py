@@ -3,11 +3,13 @@
 import os
 import random
 import select
+import signal
 import socket
 import subprocess
+import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 Command = Sequence[str | Path]
@@ -18,8 +20,42 @@ class BenchError(Exception):
     """The benchmark cannot continue."""
 
 
+class Interrupts:
+    """Turns stop signals into KeyboardInterrupt, but not while servers start or stop, which could leave some running."""
+
+    def __init__(self) -> None:
+        self.depth, self.pending = 0, False
+
+    def install(self) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, self.handle)
+
+    def handle(self, *_: object) -> None:
+        self.pending = True
+        self.deliver()
+
+    def deliver(self) -> None:
+        # An exception that is being handled is already stopping everything.
+        if self.pending and not self.depth and not isinstance(sys.exc_info()[1], KeyboardInterrupt):
+            raise KeyboardInterrupt
+
+    @contextmanager
+    def deferred(self) -> Iterator[None]:
+        self.depth += 1
+        try:
+            yield
+        finally:
+            self.depth -= 1
+        self.deliver()
+
+
+INTERRUPTS = Interrupts()
+
+
 def run(*command: str | Path, check: bool = True) -> str:
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=START_TIMEOUT_S, check=False)
+    with INTERRUPTS.deferred():
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=START_TIMEOUT_S,
+                              check=False, start_new_session=True)
     if check and done.returncode != 0:
         raise BenchError(f"{' '.join(map(str, command))} exited with {done.returncode}: {done.stderr.strip()}")
     return done.stdout
@@ -51,11 +87,11 @@ class Child:
 
     def __init__(self, stack: ExitStack, command: Command, log: Path, *, driver: bool = False, env: dict[str, str] | None = None) -> None:
         self.log = log
-        with log.open("ab") as file:
+        with log.open("ab") as file, INTERRUPTS.deferred():
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE if driver else file, stderr=file,
                                             bufsize=0, cwd=log.parent, env=os.environ | (env or {}), start_new_session=True)
-        stack.enter_context(self.process)
-        stack.callback(self.process.kill)
+            stack.enter_context(self.process)
+            stack.callback(self.process.kill)
         self.pid = self.process.pid
 
     def failure(self, what: str) -> BenchError:

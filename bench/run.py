@@ -23,13 +23,12 @@ import report
 import systems
 from cases import BY_NAME, CASES, SYSTEMS, Case
 from measure import measure, warm_up
-from processes import BenchError, run
+from processes import INTERRUPTS, BenchError, run
 from report import Sample
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftmq"
 RELEASE = Path(os.environ.get("CARGO_TARGET_DIR") or CACHE / "target") / "release"
 FAILURES = (BenchError, OSError, subprocess.TimeoutExpired)
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def bounded(kind: Callable[[str], float], low: float, high: float) -> Callable[[str], float]:
@@ -123,14 +122,18 @@ def keep_logs(directory: Path, destination: Path) -> None:
 
 @contextmanager
 def started(arguments: argparse.Namespace, system: str, installed: Path, broker_groups: int) -> Iterator[systems.Cluster]:
-    with tempfile.TemporaryDirectory(prefix="data-", dir=arguments.data) as directory, ExitStack() as stack:
-        try:
-            cluster = systems.START[system](systems.Site(stack, Path(directory), installed, arguments.mqbench, broker_groups))
-            warm_up(cluster, cluster.jvm_warm_up_s * arguments.jvm_warm_up)
-            yield cluster
-        except FAILURES:
-            keep_logs(Path(directory), arguments.out / "logs" / system)
-            raise
+    stack = ExitStack()
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=arguments.data)))
+    try:
+        cluster = systems.START[system](systems.Site(stack, directory, installed, arguments.mqbench, broker_groups))
+        warm_up(cluster, cluster.jvm_warm_up_s * arguments.jvm_warm_up)
+        yield cluster
+    except FAILURES:
+        keep_logs(directory, arguments.out / "logs" / system)
+        raise
+    finally:
+        with INTERRUPTS.deferred():
+            stack.close()
 
 
 def signal_brokers(cluster: systems.Cluster, number: signal.Signals) -> None:
@@ -169,13 +172,6 @@ def write(out: Path, about: dict[str, Any], samples: list[Sample]) -> None:
     print(f"{report.target_table(samples)}\n\nwrote results.json, results.md and results.svg to {out}")
 
 
-def interrupt(*_: object) -> None:
-    # A second signal must not interrupt the cleanup.
-    for number in STOP_SIGNALS:
-        signal.signal(number, lambda *_: None)
-    raise KeyboardInterrupt
-
-
 def benchmark(arguments: argparse.Namespace) -> None:
     arguments.out.mkdir(parents=True, exist_ok=True)
     if arguments.render:
@@ -197,8 +193,7 @@ def benchmark(arguments: argparse.Namespace) -> None:
 
 
 def main() -> int:
-    for number in STOP_SIGNALS:
-        signal.signal(number, interrupt)
+    INTERRUPTS.install()
     try:
         benchmark(parse_arguments())
     except FAILURES as error:

@@ -66,6 +66,7 @@ def raftmq(site: Site) -> Cluster:
         return run("bash", ROOT / "deploy" / "cluster.sh", *arguments, "--dir", site.directory / "cluster", check=check)
 
     site.stack.callback(script, "down", check=False)
+    site.stack.callback(script, "kill", "all", check=False)
     script("up", "--bin", site.installed, "--port-base", "auto", "--groups", str(site.broker_groups))
     name_servers = dict(line.split("=", 1) for line in script("endpoints").splitlines())["NAMES"]
 
