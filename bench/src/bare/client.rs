@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
+use super::CHUNK;
 use crate::load::Sender;
 
 const QUEUED_MAX: usize = 1024;
@@ -54,6 +55,10 @@ async fn exchange(mut stream: TcpStream, mut requests: mpsc::Receiver<Request>) 
                 bytes.extend_from_slice(&(body.len() as u32).to_be_bytes());
                 bytes.extend_from_slice(&body);
                 waiting.lock().push_back(done);
+                if bytes.len() >= CHUNK {
+                    output.write_all(&bytes).await?;
+                    bytes.clear();
+                }
             }
             output.write_all(&bytes).await?;
         }

@@ -8,7 +8,7 @@ use std::thread;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{Frames, Log};
+use super::{CHUNK, Frames, Log};
 
 /// Clients are not read while this many bytes wait for the next batch.
 const PENDING_MAX: usize = 64 << 20;
@@ -71,7 +71,7 @@ fn spawn(work: impl FnOnce() -> io::Result<()> + Send + 'static) {
 impl Leader {
     fn read_messages(&self, client: Arc<TcpStream>) -> io::Result<()> {
         client.set_nodelay(true)?;
-        let (mut frames, mut records) = (Frames::new(4), Vec::new());
+        let (mut frames, mut records) = (Frames::new(4, CHUNK), Vec::new());
         loop {
             let mut count = 0;
             let add = |length: &[u8], body: &[u8]| {

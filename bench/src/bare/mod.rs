@@ -22,6 +22,8 @@ pub use leader::lead;
 
 /// The largest body.
 pub const BODY_MAX: usize = 4 << 20;
+/// Clients write and the leader reads in pieces of this size, so that copying overlaps with syncing.
+const CHUNK: usize = 128 << 10;
 
 /// A file that is written in advance and then overwritten in a circle, so that a sync never updates metadata.
 #[derive(Debug)]
@@ -34,7 +36,7 @@ pub struct Log {
 impl Log {
     /// Creates a file of `mebibytes` MiB.
     pub fn create(path: &Path, mebibytes: u64) -> io::Result<Self> {
-        let (file, zeros, capacity) = (File::create_new(path)?, vec![0; 64 << 10], mebibytes << 20);
+        let (file, zeros, capacity) = (File::create_new(path)?, vec![0; 1 << 20], mebibytes << 20);
         for offset in (0..capacity).step_by(zeros.len()) {
             file.write_all_at(&zeros, offset)?;
         }
@@ -59,14 +61,15 @@ impl Log {
 /// Splits a stream into frames that start with the length of their body.
 struct Frames {
     header: usize,
+    read_max: usize,
     buffer: Vec<u8>,
     complete: usize,
     filled: usize,
 }
 
 impl Frames {
-    fn new(header: usize) -> Self {
-        Self { header, buffer: vec![0; 2 * BODY_MAX], complete: 0, filled: 0 }
+    fn new(header: usize, read_max: usize) -> Self {
+        Self { header, read_max, buffer: vec![0; 2 * BODY_MAX], complete: 0, filled: 0 }
     }
 
     /// Waits for a frame, calls `visit` for all that have arrived and returns their bytes. Returns `None` at the end.
@@ -78,7 +81,8 @@ impl Frames {
         self.buffer.copy_within(self.complete..self.filled, 0);
         (self.filled, self.complete) = (self.filled - self.complete, 0);
         while self.complete == 0 {
-            match source.read(&mut self.buffer[self.filled..])? {
+            let limit = self.buffer.len().min(self.filled + self.read_max);
+            match source.read(&mut self.buffer[self.filled..limit])? {
                 0 => return Ok(None),
                 count => self.filled += count,
             }
