@@ -23,16 +23,20 @@ use crate::leader_request::{Attempt, LeaderRequest, MessagingClient, RetryPolicy
 use crate::message::MessageView;
 use crate::response::code;
 
-/// Maximum number of checks in progress. Beyond it the streams are not read, and brokers try again later.
+/// Maximum number of checks in progress. Further ones wait in the streams, within their flow-control windows.
 const CHECKS_MAX: usize = 32;
-const CHECKER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the topics' routes are examined for new broker groups.
 const ROUTE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this much silence the settings are sent again, to which a broker responds. After as much again it is presumed dead.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
-pub(super) type Checker = Arc<dyn Fn(MessageView) -> BoxFuture<'static, Resolution> + Send + Sync>;
+/// The application's checker, and how long one call may take.
+#[derive(Clone)]
+pub(super) struct Checker {
+    pub(super) call: Arc<dyn Fn(MessageView) -> BoxFuture<'static, Resolution> + Send + Sync>,
+    pub(super) timeout: Duration,
+}
 
 /// Stops a task when it is dropped.
 #[derive(Debug)]
@@ -46,15 +50,13 @@ impl Drop for TaskGuard {
 
 struct Checks {
     producer: Arc<Shared>,
-    topics: Arc<[v2::Resource]>,
     checker: Checker,
     permits: Arc<Semaphore>,
 }
 
-/// Starts responding to the checks of `topics`.
-pub(super) fn start(producer: Arc<Shared>, topics: Arc<[v2::Resource]>, checker: Checker) -> TaskGuard {
-    let checks =
-        Arc::new(Checks { producer, topics, checker, permits: Arc::new(Semaphore::new(CHECKS_MAX)) });
+/// Starts responding to the checks of the producer's topics.
+pub(super) fn start(producer: Arc<Shared>, checker: Checker) -> TaskGuard {
+    let checks = Arc::new(Checks { producer, checker, permits: Arc::new(Semaphore::new(CHECKS_MAX)) });
     TaskGuard(mq_runtime::tasks::spawn("transaction-routes", checks.follow_routes()))
 }
 
@@ -64,7 +66,7 @@ impl Checks {
         let mut listeners = HashMap::new();
         loop {
             let (mut groups, mut complete) = (HashMap::new(), true);
-            for topic in self.topics.iter() {
+            for topic in &self.producer.checked_topics {
                 let Ok(route) = self.producer.route(topic).await else {
                     complete = false;
                     continue;
@@ -167,12 +169,12 @@ impl Checks {
             message_id: message.message_id().to_owned(),
             id: check.transaction_id,
         };
-        let resolution = match timeout(CHECKER_TIMEOUT, (self.checker)(message)).await {
+        let resolution = match timeout(self.checker.timeout, (self.checker.call)(message)).await {
             Ok(Resolution::Commit) => v2::TransactionResolution::Commit,
             Ok(Resolution::Rollback) => v2::TransactionResolution::Rollback,
             Ok(Resolution::Unknown) => return,
             Err(_) => {
-                tracing::warn!(transaction.message_id, timeout = ?CHECKER_TIMEOUT, "the transaction checker timed out");
+                tracing::warn!(transaction.message_id, timeout = ?self.checker.timeout, "the transaction checker timed out");
                 return;
             }
         };
@@ -182,7 +184,8 @@ impl Checks {
     }
 
     fn settings(&self) -> v2::TelemetryCommand {
-        let publishing = v2::Publishing { topics: self.topics.to_vec(), ..Default::default() };
+        let publishing =
+            v2::Publishing { topics: self.producer.checked_topics.clone(), ..Default::default() };
         let settings = v2::Settings {
             client_type: Some(v2::ClientType::Producer.into()),
             pub_sub: Some(v2::settings::PubSub::Publishing(publishing)),

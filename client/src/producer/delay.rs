@@ -105,8 +105,8 @@ impl Producer {
         Ok(DelayedReceipt { broker_group, message_id, recall_handle })
     }
 
-    /// Cancels a delayed message. After `Ok` it is never delivered, and recalling it again succeeds. A message that is
-    /// already visible gives [`RequestError::Refused`] with code 40400.
+    /// Cancels a delayed message. After `Ok` it is never delivered, and recalling it again succeeds for as long as the
+    /// brokers remember outcomes. A message that is already visible gives [`RequestError::Refused`] with code 40400.
     pub async fn recall(&self, handle: &RecallHandle) -> Result<(), RequestError> {
         let RecallHandle { topic, broker_group, token } = handle;
         let rpc = |mut client: MessagingClient, hop| {

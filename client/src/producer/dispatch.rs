@@ -95,7 +95,8 @@ impl Shared {
                 let group = Arc::clone(&affinity.lock());
                 let queue = match &message_group {
                     Some(name) => route.queue_of(&group.name, name),
-                    None => route.next_queue(&group.name),
+                    // Without a queue, a copy that has become writable again would spread a batch over its queues.
+                    None => route.next_queue(&group.name).max(0),
                 };
                 (affinity, queue)
             }

@@ -56,7 +56,8 @@ pub struct SendReceipt {
     pub topic: String,
     /// The broker group that stores the message.
     pub broker_group: String,
-    /// The queue that the producer selected from the topic's route. `None` for a message with a priority.
+    /// The queue that the producer selected from the topic's route. `None` for a message with a priority. Until the route
+    /// reflects a change of the topic's write queues, the broker may have stored the message in another one.
     pub queue: Option<u32>,
     /// The queue offset.
     pub offset: u64,
@@ -97,6 +98,8 @@ pub(crate) struct Shared {
     slow_threshold: Option<Duration>,
     /// Replaces the client's id. Brokers address transaction checks to a client id, so each checker needs its own.
     client_id: Option<String>,
+    /// The topics whose transaction checks the producer responds to.
+    checked_topics: Vec<v2::Resource>,
     buffer_permits: Arc<Semaphore>,
     /// One per topic. An ordered send holds it until it is queued, so waiting for buffer space or a route
     /// cannot reorder messages.
@@ -199,10 +202,14 @@ impl ProducerBuilder {
 
     /// Validates the settings and builds the producer.
     pub fn build(self) -> Result<Producer, ConfigError> {
-        self.build_with_client_id(None)
+        self.build_with(None, Vec::new())
     }
 
-    fn build_with_client_id(self, client_id: Option<String>) -> Result<Producer, ConfigError> {
+    fn build_with(
+        self,
+        client_id: Option<String>,
+        checked_topics: Vec<v2::Resource>,
+    ) -> Result<Producer, ConfigError> {
         self.slow_threshold.iter().try_for_each(|limit| timeout_in_range("slow threshold in ms", *limit))?;
         timeout_in_range("send timeout in ms", self.timeout)?;
         in_range("requests in flight", self.requests_in_flight as u64, 1, 64)?;
@@ -219,6 +226,7 @@ impl ProducerBuilder {
                 compression: self.compression,
                 slow_threshold: self.slow_threshold,
                 client_id,
+                checked_topics,
                 buffer_permits: Arc::new(Semaphore::new(BUFFER_BYTES_MAX)),
                 order_locks: Mutex::default(),
                 queues: Mutex::default(),
@@ -239,7 +247,7 @@ impl Producer {
     /// Sends a message and waits for the result, at most for the producer's timeout.
     ///
     /// `Ok` means that the message is on disk on a quorum of its broker group and its offset is final.
-    /// Dropping the future does not cancel the send.
+    /// Dropping the future does not cancel a send that is already queued, so its outcome is then unknown.
     pub async fn send(&self, message: Message) -> Result<SendReceipt, SendError> {
         self.send_within(message, self.shared.timeout).await
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use mq_protocol::v2;
+use mq_protocol::{names, v2};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -59,6 +59,14 @@ impl Shared {
         let message_id = identity.message_id();
         let not_stored = |why| SendError::NotStored { why, message_id: message_id.clone() };
 
+        let topic = v2::Resource { resource_namespace: first.namespace.clone(), name: first.topic.clone() };
+        if matches!(release, Release::OnCommit { .. }) && !self.checked_topics.contains(&topic) {
+            // After a restart, no check for this message would reach the producer.
+            let reason = "it is not among the topics of this transaction producer".to_owned();
+            let topic = names::resource_key(&topic.resource_namespace, &topic.name);
+            return Err(not_stored(NotStored::Refused(Cause::NoRoute { topic, reason })));
+        }
+
         let selected = first.queue.take();
         let ordered = self.preserve_order || first.message_group.is_some() || selected.is_some();
         // Bypass Tokio's cooperative budget, so that the first poll always joins the lock's wait queue.
@@ -71,7 +79,6 @@ impl Shared {
         let mut bytes = first.wire_bytes() + rest.iter().map(Message::wire_bytes).sum::<usize>();
         let permit = self.reserve(bytes, deadline).await.map_err(not_stored)?;
 
-        let topic = v2::Resource { resource_namespace: first.namespace.clone(), name: first.topic.clone() };
         let route = self.core.route(&topic, deadline).await.map_err(|cause| match cause {
             Cause::Status { .. } => not_stored(NotStored::Refused(cause)),
             cause => not_stored(NotStored::Unavailable(cause)),

@@ -12,8 +12,8 @@ use mq_runtime::random;
 use super::checks::{self, Checker, TaskGuard};
 use super::request::Settlement;
 use super::{ProducerBuilder, Shared, resource};
-use crate::client::{in_range, millis};
-use crate::error::{Cause, NotStored, RequestError, SendError};
+use crate::client::{in_range, millis, timeout_in_range};
+use crate::error::{RequestError, SendError};
 use crate::leader_request::MessagingClient;
 use crate::message::{Message, MessageView, Release};
 
@@ -73,7 +73,6 @@ pub struct TransactionProducerBuilder {
 #[derive(Debug, Clone)]
 pub struct TransactionProducer {
     shared: Arc<Shared>,
-    topics: Arc<[v2::Resource]>,
     check_after: Option<Duration>,
     _checks: Arc<TaskGuard>,
 }
@@ -94,7 +93,7 @@ impl ProducerBuilder {
     ///
     /// Brokers call `checker` for each message that stays without an outcome, including those of other producers of the
     /// topic and of earlier runs, and possibly while its local transaction is still running. Up to 32 calls run at once.
-    /// One that panics or takes more than 30 s counts as [`Resolution::Unknown`].
+    /// One that panics or [times out](TransactionProducerBuilder::checker_timeout) counts as [`Resolution::Unknown`].
     #[must_use]
     pub fn transactional<F, R>(self, checker: F) -> TransactionProducerBuilder
     where
@@ -103,7 +102,10 @@ impl ProducerBuilder {
     {
         TransactionProducerBuilder {
             producer: self,
-            checker: Arc::new(move |message| checker(message).boxed()),
+            checker: Checker {
+                call: Arc::new(move |message| checker(message).boxed()),
+                timeout: Duration::from_secs(30),
+            },
             namespace: String::new(),
             topics: Vec::new(),
             check_after: None,
@@ -133,23 +135,31 @@ impl TransactionProducerBuilder {
         self
     }
 
+    /// Sets the time after which a call of the checker is cancelled. Defaults to 30 s.
+    #[must_use]
+    pub fn checker_timeout(mut self, timeout: Duration) -> Self {
+        self.checker.timeout = timeout;
+        self
+    }
+
     /// Validates the settings, looks up the topics and starts responding to checks.
     pub async fn start(self) -> Result<TransactionProducer, RequestError> {
         in_range("number of transaction topics", self.topics.len() as u64, 1, TOPICS_MAX)?;
+        timeout_in_range("checker timeout in ms", self.checker.timeout)?;
         if let Some(delay) = self.check_after {
             in_range("time to the first check in ms", millis(delay), 1, CHECK_AFTER_MS_MAX)?;
         }
         let topics = self.topics.iter().map(|topic| resource(&self.namespace, topic));
-        let topics: Arc<[_]> = topics.collect::<Result<_, _>>()?;
+        let topics = topics.collect::<Result<_, _>>()?;
         let (prefix, suffix) = (self.producer.client.client_id(), format!("@{:016x}", random::u64()));
         let client_id =
             prefix[..prefix.floor_char_boundary(CLIENT_ID_LIMIT - suffix.len())].to_owned() + &suffix;
-        let shared = self.producer.build_with_client_id(Some(client_id))?.shared;
-        for topic in topics.iter() {
+        let shared = self.producer.build_with(Some(client_id), topics)?.shared;
+        for topic in &shared.checked_topics {
             shared.route(topic).await?;
         }
-        let checks = checks::start(Arc::clone(&shared), Arc::clone(&topics), self.checker);
-        Ok(TransactionProducer { shared, topics, check_after: self.check_after, _checks: Arc::new(checks) })
+        let checks = checks::start(Arc::clone(&shared), self.checker);
+        Ok(TransactionProducer { shared, check_after: self.check_after, _checks: Arc::new(checks) })
     }
 }
 
@@ -157,13 +167,6 @@ impl TransactionProducer {
     /// Stores a message without making it visible. Run the local transaction only after `Ok`. After
     /// [`SendError::Unknown`] the message may exist, in which case the checker is asked about it.
     pub async fn prepare(&self, message: Message) -> Result<Transaction, SendError> {
-        let topic = resource(&message.namespace, &message.topic).map_err(crate::InvalidMessage::from)?;
-        if !self.topics.contains(&topic) {
-            // After a restart, no check for this message would reach the producer.
-            let reason = "it is not among the topics of this transaction producer".to_owned();
-            let why = NotStored::Refused(Cause::NoRoute { topic: topic.name, reason });
-            return Err(SendError::NotStored { why, message_id: String::new() });
-        }
         let release = Release::OnCommit { check_after: self.check_after };
         let stored = self.shared.send(message, Vec::new(), release, self.shared.timeout).await?;
         Ok(Transaction {
@@ -239,6 +242,7 @@ impl fmt::Debug for TransactionProducerBuilder {
             .field("namespace", &self.namespace)
             .field("topics", &self.topics)
             .field("check_after", &self.check_after)
+            .field("checker_timeout", &self.checker.timeout)
             .finish_non_exhaustive()
     }
 }

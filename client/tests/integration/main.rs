@@ -13,3 +13,4 @@ mod producer_features;
 mod receive;
 mod send;
 mod stream;
+mod transactions;

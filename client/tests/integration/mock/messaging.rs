@@ -4,6 +4,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
+use futures::channel::mpsc::{UnboundedSender, unbounded};
 use mq_protocol::v2::messaging_service_server::MessagingService;
 use mq_protocol::{headers, v2};
 use parking_lot::Mutex;
@@ -25,6 +27,14 @@ pub enum ReceiveStep {
     Late(Duration, &'static str),
     /// Never responds.
     Hang,
+}
+
+/// A telemetry stream. The mock sends nothing on it by itself.
+#[derive(Debug)]
+pub struct TelemetrySession {
+    pub commands: UnboundedSender<v2::TelemetryCommand>,
+    /// The number of commands from the client.
+    pub received: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -86,6 +96,13 @@ impl Node {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    fn settle(&self, token: String) -> Result<Option<v2::Status>, Status> {
+        let mut state = self.state.lock();
+        state.settled.push(token);
+        let code = state.settlements.pop_front().unwrap_or(Some(20_000));
+        code.map(status).ok_or_else(|| Status::unavailable("connection reset"))
     }
 
     fn store(&self, sends: &SendRecord) -> Vec<v2::SendResultEntry> {
@@ -355,9 +372,33 @@ impl MessagingService for Node {
 
     async fn telemetry(
         &self,
-        _: Request<tonic::Streaming<v2::TelemetryCommand>>,
+        request: Request<tonic::Streaming<v2::TelemetryCommand>>,
     ) -> Result<Response<Self::TelemetryStream>, Status> {
-        Err(Status::unimplemented("telemetry"))
+        let (commands, outgoing) = unbounded();
+        let mut state = self.state.lock();
+        let (shared, index) = (Arc::clone(&self.state), state.streams.len());
+        state.streams.push(TelemetrySession { commands, received: 0 });
+        let incoming = request.into_inner().filter_map(move |command| {
+            shared.lock().streams[index].received += usize::from(command.is_ok());
+            std::future::ready(None)
+        });
+        Ok(Response::new(Box::pin(futures::stream::select(outgoing.map(Ok), incoming))))
+    }
+
+    async fn end_transaction(
+        &self,
+        request: Request<v2::EndTransactionRequest>,
+    ) -> Result<Response<v2::EndTransactionResponse>, Status> {
+        let status = self.settle(request.into_inner().transaction_id)?;
+        Ok(Response::new(v2::EndTransactionResponse { status }))
+    }
+
+    async fn recall_message(
+        &self,
+        request: Request<v2::RecallMessageRequest>,
+    ) -> Result<Response<v2::RecallMessageResponse>, Status> {
+        let status = self.settle(request.into_inner().recall_handle)?;
+        Ok(Response::new(v2::RecallMessageResponse { status, ..Default::default() }))
     }
 
     unimplemented_rpcs! {
@@ -367,8 +408,6 @@ impl MessagingService for Node {
             ForwardMessageToDeadLetterQueueRequest -> ForwardMessageToDeadLetterQueueResponse,
         update_offset: UpdateOffsetRequest -> UpdateOffsetResponse,
         get_offset: GetOffsetRequest -> GetOffsetResponse,
-        end_transaction: EndTransactionRequest -> EndTransactionResponse,
-        recall_message: RecallMessageRequest -> RecallMessageResponse,
         sync_lite_subscription: SyncLiteSubscriptionRequest -> SyncLiteSubscriptionResponse
     }
 }

@@ -95,6 +95,12 @@ pub struct State {
     /// The receipt handle and duration of each change of invisible duration.
     pub changed: Vec<(String, Duration)>,
     pub acked: Vec<String>,
+    /// Codes for the next commits, rollbacks and recalls, where `None` is a transport error; OK once exhausted.
+    pub settlements: VecDeque<Option<i32>>,
+    /// The transaction id or recall handle of each of those requests.
+    pub settled: Vec<String>,
+    /// Every telemetry stream that was opened.
+    pub streams: Vec<messaging::TelemetrySession>,
     /// Codes for the next admin requests; OK once exhausted.
     pub admin: VecDeque<i32>,
     pub topics: Vec<mq_protocol::cluster::TopicInfo>,
