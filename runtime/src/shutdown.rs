@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+#[cfg(unix)]
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -63,6 +64,7 @@ impl Shutdown {
     }
 
     /// Waits for a signal, [`Self::stop`] or [`Self::fail`].
+    #[cfg(unix)]
     pub async fn wait(&self, signals: &mut Signals) {
         tokio::select! {
             () = self.token.cancelled() => {}
@@ -75,12 +77,14 @@ impl Shutdown {
 }
 
 /// Handlers for SIGTERM and SIGINT. Once they are installed, these signals no longer terminate the process.
+#[cfg(unix)]
 #[derive(Debug)]
 pub struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
 
+#[cfg(unix)]
 impl Signals {
     /// Installs the handlers.
     pub fn new() -> std::io::Result<Self> {
