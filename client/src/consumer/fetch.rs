@@ -1,15 +1,16 @@
 //! Prefetches messages from all sources at once.
 //!
-//! Each source has a fixed share of the buffer, so a poll that waits at one never keeps another from polling. Concurrent
-//! receives cannot reorder messages: the broker delivers nothing that must follow an unsettled message.
+//! Each source has a fixed share of the buffer, so a poll that waits at one never keeps another from polling. If the shares
+//! would be too small for efficient batches, half of the buffer is a pool from which the sources with a backlog borrow.
+//! Concurrent receives cannot reorder messages: the broker delivers nothing that must follow an unsettled message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::sync::{Notify, mpsc};
+use futures::{FutureExt, StreamExt};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
@@ -26,7 +27,7 @@ const BATCH_MAX: usize = 256;
 const BATCH_MIN: usize = 32;
 /// Maximum concurrent receives per source.
 const PIPELINE: usize = 4;
-/// Size of the buffered bodies at which no further receive starts.
+/// Size of the bodies in the shares at which no further receive starts. The pool has room for only a few responses.
 const BUFFER_BYTES: usize = 64 << 20;
 /// A source is busy for this long after it has yielded a message.
 const BUSY_FOR: Duration = Duration::from_secs(1);
@@ -40,11 +41,18 @@ const EMPTY_POLL_MIN: Duration = Duration::from_millis(25);
 /// A poll probes for a new leader when it is this much overdue.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 
-/// The deliveries of one response. They count against their source's share until this is dropped.
+/// The deliveries of one response. They count against their source's share or the pool until this is dropped.
 #[derive(Debug)]
 pub(super) struct Prefetched {
     pub(super) deliveries: std::vec::IntoIter<Delivery>,
     _charge: Charge,
+}
+
+impl Prefetched {
+    /// Takes the deliveries out of the buffer.
+    pub(super) fn into_deliveries(self) -> Vec<Delivery> {
+        self.deliveries.collect()
+    }
 }
 
 /// What a source has in the buffer.
@@ -55,20 +63,34 @@ struct Usage {
     freed: Notify,
 }
 
+/// Space in the buffer for the response to one receive.
+struct Room {
+    max: usize,
+    /// `None` if the space is in the source's share.
+    loan: Option<OwnedSemaphorePermit>,
+}
+
+impl Room {
+    fn in_share(&self) -> usize {
+        if self.loan.is_some() { 0 } else { self.max }
+    }
+}
+
 #[derive(Debug)]
 struct Charge {
     usage: Arc<Usage>,
     messages: usize,
     bytes: usize,
+    loan: Option<OwnedSemaphorePermit>,
 }
 
 impl Charge {
-    fn new(usage: &Arc<Usage>, batch: &Batch) -> Self {
-        let (messages, bytes) =
-            (batch.messages.len(), batch.messages.iter().map(MessageView::stored_size).sum());
+    fn new(usage: &Arc<Usage>, batch: &Batch, loan: Option<OwnedSemaphorePermit>) -> Self {
+        let in_share = if loan.is_some() { &[] } else { batch.messages.as_slice() };
+        let (messages, bytes) = (in_share.len(), in_share.iter().map(MessageView::stored_size).sum());
         usage.messages.fetch_add(messages, Ordering::Relaxed);
         usage.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Self { usage: Arc::clone(usage), messages, bytes }
+        Self { usage: Arc::clone(usage), messages, bytes, loan }
     }
 }
 
@@ -76,6 +98,7 @@ impl Drop for Charge {
     fn drop(&mut self) {
         self.usage.messages.fetch_sub(self.messages, Ordering::Relaxed);
         self.usage.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        drop(self.loan.take());
         self.usage.freed.notify_one();
     }
 }
@@ -84,6 +107,8 @@ impl Drop for Charge {
 pub(super) struct Prefetch {
     pub(super) leases: Arc<Leases>,
     pub(super) limit: usize,
+    /// Has a permit for each message in half of the limit.
+    pub(super) pool: Arc<Semaphore>,
     pub(super) source_count: AtomicUsize,
     pub(super) batches: mpsc::Sender<Prefetched>,
     /// An error is dropped if the application has not taken the previous one.
@@ -128,7 +153,7 @@ struct Fetcher {
 
 impl Fetcher {
     async fn run(self) {
-        let (mut polls, mut requested) = (FuturesUnordered::new(), 0);
+        let (mut polls, mut requested, mut has_backlog) = (FuturesUnordered::new(), 0, false);
         let (mut failures, mut busy_until, mut not_before) =
             (Failures::default(), Instant::now(), Instant::now());
         loop {
@@ -136,22 +161,24 @@ impl Fetcher {
             let depth = if busy && !failures.any() { PIPELINE } else { 1 };
             while !stopping
                 && polls.len() < depth
-                && let Some(max) = self.room(requested)
+                && let Some(room) = self.room(requested, has_backlog)
             {
                 // Settling a delivery can free the next message of its message group.
                 let is_short = busy || Arc::strong_count(&self.origin) > 1;
-                requested += max;
-                polls.push(self.poll(max, is_short, not_before));
+                requested += room.in_share();
+                polls.push(self.poll(room.max, is_short, not_before).map(|polled| (room, polled)));
             }
             if stopping && polls.is_empty() {
                 return;
             }
-            let (max, started, result) = tokio::select! {
+            let (room, (started, result)) = tokio::select! {
                 Some(polled) = polls.next() => polled,
                 () = self.usage.freed.notified() => continue,
                 () = self.stop.cancelled(), if !stopping => continue,
             };
-            requested -= max;
+            requested -= room.in_share();
+            has_backlog =
+                matches!(&result, Some(Ok(batch)) if batch.messages.len() >= room.max.min(BATCH_MIN));
             match result {
                 Some(Ok(batch)) if batch.messages.is_empty() => {
                     failures.clear();
@@ -160,7 +187,7 @@ impl Fetcher {
                 Some(Ok(batch)) => {
                     failures.clear();
                     busy_until = Instant::now() + BUSY_FOR;
-                    self.buffer(batch).await;
+                    self.buffer(batch, room).await;
                 }
                 Some(Err(error)) => {
                     not_before = Instant::now() + pause_after(&error);
@@ -173,27 +200,37 @@ impl Fetcher {
         }
     }
 
-    /// Returns the size of another receive, if the source's share has room for one.
-    fn room(&self, requested: usize) -> Option<usize> {
-        let sources = self.prefetch.source_count.load(Ordering::Relaxed);
-        let share = (self.prefetch.limit / sources).max(1);
+    /// Returns room for another receive, if there is any. `requested` is what the running ones need of the share.
+    fn room(&self, requested: usize, has_backlog: bool) -> Option<Room> {
+        let Prefetch { limit, pool, source_count, .. } = &*self.prefetch;
+        let sources = source_count.load(Ordering::Relaxed);
+        let pooled = if sources > 1 && limit / sources < 2 * BATCH_MIN { limit / 2 } else { 0 };
+        let max = batch_size(pooled);
+        if has_backlog
+            && pooled > 0
+            && let Ok(loan) = Arc::clone(pool).try_acquire_many_owned(max as u32)
+        {
+            return Some(Room { max, loan: Some(loan) });
+        }
+        let share = ((limit - pooled) / sources).max(1);
         let (messages, bytes) =
             (self.usage.messages.load(Ordering::Relaxed), self.usage.bytes.load(Ordering::Relaxed));
-        Some(batch_size(share))
-            .filter(|max| messages + requested + max <= share && bytes <= BUFFER_BYTES / sources)
+        let max = batch_size(share);
+        (messages + requested + max <= share && bytes <= BUFFER_BYTES / sources)
+            .then_some(Room { max, loan: None })
     }
 
-    /// Returns `max`, the start of the poll, and its result unless it was cancelled.
+    /// Returns the start of the poll, and its result unless it was cancelled.
     async fn poll(
         &self,
         max: usize,
         is_short: bool,
         not_before: Instant,
-    ) -> (usize, Instant, Option<Result<Batch, ReceiveError>>) {
+    ) -> (Instant, Option<Result<Batch, ReceiveError>>) {
         if Instant::now() < not_before
             && self.stop.run_until_cancelled(sleep_until(not_before)).await.is_none()
         {
-            return (max, not_before, None);
+            return (not_before, None);
         }
         let Leases { shared, invisible, .. } = &*self.prefetch.leases;
         // A lease counts from the start of its poll, and must not be due for renewal when it arrives.
@@ -212,13 +249,13 @@ impl Fetcher {
         };
         tokio::select! {
             biased;
-            result = shared.receive_from(&receive, started + wait, deadline, deadline) => (max, started, Some(result)),
-            () = cancelled, if !is_short => (max, started, None),
+            result = shared.receive_from(&receive, started + wait, deadline, deadline) => (started, Some(result)),
+            () = cancelled, if !is_short => (started, None),
         }
     }
 
-    async fn buffer(&self, batch: Batch) {
-        let charge = Charge::new(&self.usage, &batch);
+    async fn buffer(&self, batch: Batch, room: Room) {
+        let charge = Charge::new(&self.usage, &batch, room.loan);
         // A broker that forwards the receive may serve it from another broker group.
         let other = batch.messages.first().filter(|first| first.broker_group() != self.origin.broker_group);
         let origin = other.map_or_else(|| Arc::clone(&self.origin), |first| Arc::new(Origin::of(first)));

@@ -39,8 +39,8 @@ pub struct StreamConsumerBuilder {
 impl StreamConsumerBuilder {
     common_options!();
 
-    /// Sets the maximum number of messages that are buffered or requested, 1,024 by default. It is divided evenly among
-    /// the broker groups of all topics, each of which gets at least one.
+    /// Sets the maximum number of messages that are buffered or requested, 1,024 by default. Each broker group of
+    /// each topic gets a share of at least one. If there are many, those with a backlog borrow half of the limit.
     #[must_use]
     pub fn prefetch(mut self, messages: usize) -> Self {
         self.prefetch = messages;
@@ -63,12 +63,13 @@ impl StreamConsumerBuilder {
     pub fn messages(self) -> Result<MessageStream, ConfigError> {
         self.validate()?;
         let leases = Leases::start(self.settings.build_with_distinct_topics()?, self.invisible);
-        // The sources' shares bound this channel.
+        // The prefetch limit bounds this channel.
         let (batch_sender, batches) = mpsc::channel(Semaphore::MAX_PERMITS);
         let ((error_sender, errors), stop) = (mpsc::channel(1), CancellationToken::new());
         let prefetch = Prefetch {
             leases: Arc::clone(&leases),
             limit: self.prefetch,
+            pool: Arc::new(Semaphore::new(self.prefetch / 2)),
             source_count: 1.into(),
             batches: batch_sender,
             errors: error_sender,
@@ -156,11 +157,11 @@ impl MessageStream {
     }
 
     /// Returns the deliveries of the next response. Must not be mixed with polling the stream.
-    pub(super) async fn next_batch(&mut self) -> Option<Result<Vec<Delivery>, ReceiveError>> {
+    pub(super) async fn next_batch(&mut self) -> Option<Result<Prefetched, ReceiveError>> {
         let batches = &mut self.buffer.as_mut()?.batches;
         tokio::select! {
             Some(error) = self.errors.recv() => Some(Err(error)),
-            batch = batches.recv() => Some(Ok(batch?.deliveries.collect())),
+            batch = batches.recv() => batch.map(Ok),
         }
     }
 
@@ -216,10 +217,11 @@ impl Buffer {
     }
 }
 
-/// Returns whether an ordered group must process a later message of a response after `earlier`. A response has at most one
-/// message of each message group, but those without one keep queue order.
+/// Returns whether an ordered group must process a later message of a response after `earlier`. Messages without a
+/// message group keep queue order. Below feature level 3, a response can have several messages of one message group.
 fn may_follow(later: &MessageView, earlier: &MessageView) -> bool {
-    later.queue() == earlier.queue() && (later.message_group().is_none() || earlier.message_group().is_none())
+    later.queue() == earlier.queue()
+        && later.message_group().zip(earlier.message_group()).is_none_or(|(a, b)| a == b)
 }
 
 /// Releases a buffered delivery that could not be renewed, and those that must not overtake it.

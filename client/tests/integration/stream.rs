@@ -69,6 +69,17 @@ async fn prefetch_is_bounded_and_close_releases_it() {
 }
 
 #[tokio::test]
+async fn source_with_a_backlog_gets_more_than_an_even_share() {
+    let mock = MockGroups::start();
+    (0..10).for_each(|_| deliver(&mock.groups[0], &["a"; 32]));
+    let messages = builder(&mock.client()).prefetch(48).messages().expect("valid settings");
+    until(|| mock.groups[0].state.lock().receive.len() <= 6).await;
+    messages.drain();
+    let buffered = timeout(LIMIT, messages.count()).await.expect("the stream ends");
+    assert_eq!(buffered, 24 + 8, "half of the limit and a third of the rest");
+}
+
+#[tokio::test]
 async fn drain_yields_the_buffer_and_releases_nothing() {
     let mock = MockCluster::start();
     deliver(&mock, &["a", "b", "c"]);

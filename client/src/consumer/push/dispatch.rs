@@ -1,17 +1,19 @@
 //! Runs handlers and settles their messages.
 //!
 //! The broker has one message of a message group in flight at a time, so order needs no work here. The exception is a
-//! response to an ordered group with messages that have no message group. They keep queue order, so those of one queue
-//! form a *sequence* that is handled one at a time. Every other message is a sequence of its own.
+//! response to an ordered group with messages that have no message group or, below feature level 3, the same one. The
+//! messages of their queue form a *sequence* that is handled one at a time. Every other message is a sequence of its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
@@ -19,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::consumer::ack::Settled;
+use crate::consumer::fetch::Prefetched;
 use crate::consumer::lease::Delivery;
 use crate::consumer::policy::GroupPolicy;
 use crate::consumer::stream::{MessageStream, give_back};
@@ -79,19 +82,46 @@ impl Dispatcher {
     }
 
     async fn dispatch_all(self: &Arc<Self>, messages: &mut MessageStream) {
-        while let Some(batch) = messages.next_batch().await {
-            match batch {
-                Ok(batch) => self.dispatch(batch).await,
-                Err(error) => {
-                    tracing::warn!(consumer_group = self.shared.group.name, %error, "failed to receive")
-                }
-            }
+        for batch in self.receive_until_policy(messages).await {
+            self.dispatch(batch).await;
+        }
+        while let Some(batch) = self.next_batch(messages).await {
+            self.dispatch(batch).await;
         }
         self.sequences.close();
         self.sequences.wait().await;
     }
 
-    async fn dispatch(self: &Arc<Self>, batch: Vec<Delivery>) {
+    async fn next_batch(&self, messages: &mut MessageStream) -> Option<Prefetched> {
+        loop {
+            match messages.next_batch().await? {
+                Ok(batch) => return Some(batch),
+                Err(error) => {
+                    tracing::warn!(consumer_group = self.shared.group.name, %error, "failed to receive")
+                }
+            }
+        }
+    }
+
+    /// Asks each broker group that delivers for the policy, because the first may fail before it responds. Returns the
+    /// responses that arrived meanwhile, which still count against the prefetch limit.
+    async fn receive_until_policy(self: &Arc<Self>, messages: &mut MessageStream) -> Vec<Prefetched> {
+        let (mut batches, mut asked, mut requests) = (Vec::new(), BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            let batch = tokio::select! {
+                Some(_) = requests.next() => None,
+                batch = self.next_batch(messages) => batch,
+            };
+            let Some(batch) = batch else { return batches };
+            let origin = batch.deliveries.as_slice().first().map(|first| Origin::of(first));
+            let unasked = origin.filter(|origin| asked.insert(origin.broker_group.clone()));
+            requests.extend(unasked.map(|origin| self.policy(origin)));
+            batches.push(batch);
+        }
+    }
+
+    async fn dispatch(self: &Arc<Self>, batch: Prefetched) {
+        let batch = batch.into_deliveries();
         let Some(first) = batch.first() else { return };
         let Some(policy) = self.cancel.run_until_cancelled(self.policy(Origin::of(first))).await else {
             return batch.into_iter().for_each(Delivery::release);
@@ -203,9 +233,13 @@ impl Dispatcher {
 }
 
 /// Splits a response into sequences.
-fn sequences(batch: Vec<Delivery>, ordered: bool) -> Vec<Vec<Delivery>> {
-    let ungrouped = batch.iter().filter(|delivery| ordered && delivery.message_group().is_none());
-    let mut by_queue: BTreeMap<_, _> = ungrouped.map(|delivery| (delivery.queue(), Vec::new())).collect();
+fn sequences<D: Deref<Target = MessageView>>(batch: Vec<D>, ordered: bool) -> Vec<Vec<D>> {
+    let (mut seen, mut by_queue) = (BTreeSet::new(), BTreeMap::new());
+    for message in batch.iter().filter(|_| ordered) {
+        if message.message_group().is_none_or(|group| !seen.insert((message.queue(), group))) {
+            by_queue.insert(message.queue(), Vec::new());
+        }
+    }
     let mut sequences = Vec::new();
     for delivery in batch {
         match by_queue.get_mut(&delivery.queue()) {
@@ -215,4 +249,33 @@ fn sequences(batch: Vec<Delivery>, ordered: bool) -> Vec<Vec<Delivery>> {
     }
     sequences.extend(by_queue.into_values());
     sequences
+}
+
+#[cfg(test)]
+mod tests {
+    use mq_protocol::v2;
+
+    use super::*;
+
+    #[test]
+    fn queue_with_a_repeated_or_missing_message_group_is_one_sequence() {
+        let (a, b) = (Some("a"), Some("b"));
+        let batch = [(0, a), (0, b), (1, a), (1, b), (1, a), (2, None), (2, a)].map(|(queue_id, group)| {
+            let system = v2::SystemProperties {
+                queue_id,
+                message_group: group.map(str::to_owned),
+                ..Default::default()
+            };
+            MessageView::new(
+                v2::Message { system_properties: Some(system), ..Default::default() },
+                "broker-a",
+            )
+        });
+        let groups = |ordered| -> Vec<Vec<_>> {
+            let split = sequences(batch.iter().collect::<Vec<_>>(), ordered).into_iter();
+            split.map(|sequence| sequence.into_iter().map(MessageView::message_group).collect()).collect()
+        };
+        assert_eq!(groups(true), [vec![a], vec![b], vec![a, b, a], vec![None, a]]);
+        assert_eq!(groups(false).len(), batch.len());
+    }
 }
