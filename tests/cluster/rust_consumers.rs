@@ -135,6 +135,7 @@ fn consumers_survive_a_leader_kill() {
         format!("topic create -t events {everywhere}"),
         format!("topic create -t retired {everywhere}"),
         format!("topic create -t payments --type FIFO --allow-several-broker-groups {everywhere}"),
+        "topic create -t notices --namespace tenant --queues 1 --broker-group broker-c".to_owned(),
         "group create --group concurrent --max-attempts 3 --retry-pauses 300ms".to_owned(),
         "group create --group by-account --ordered true --retry-pauses 50ms".to_owned(),
         "group create --group by-queue --ordered true --max-attempts 5 --retry-pauses 50ms".to_owned(),
@@ -156,6 +157,7 @@ fn consumers_survive_a_leader_kill() {
         ("rebalancing", pull::rebalancing(run).boxed_local()),
         ("manual assignment", pull::manual_assignment_seek_and_reset(run).boxed_local()),
         ("broadcasting", pull::broadcasting(run).boxed_local()),
+        ("returning copy", pull::broadcast_resumes_in_a_copy_that_returns(run).boxed_local()),
         ("dead member", pull::dead_member_cannot_lower_an_offset(run).boxed_local()),
         ("retired copy", pull::pull_does_not_revive_a_deleted_copy(run).boxed_local()),
     ];

@@ -18,7 +18,7 @@ use tokio_util::sync::DropGuard;
 use tokio_util::task::TaskTracker;
 
 pub use self::builder::PullConsumerBuilder;
-use self::queues::Queues;
+use self::queues::{Held, Queues};
 use super::Shared;
 use super::receive::Source;
 use crate::client::{in_range, millis};
@@ -128,6 +128,43 @@ impl Pull {
         self.queues.lock().error = Some(error);
         self.changed.notify_one();
     }
+
+    /// Lowers the committed offset to the position if the application has sought back.
+    ///
+    /// The broker applies that unconditionally, so it is sent only while the queue is held and has not been reset.
+    async fn rewind(&self, queue: &MessageQueue, deadline: Instant) -> Result<(), PullError> {
+        let rewinding = |held: &&Held| held.rewinding;
+        let order =
+            self.queues.lock().held.get(queue).filter(rewinding).map(|held| Arc::clone(&held.sync_order));
+        let Some(order) = order else { return Ok(()) };
+        let (_order, rejected) = (order.lock().await, || PullError::CommitRejected(queue.clone()));
+        let state = |held: &Held| (held.source.clone(), held.epoch, held.position, held.locked_until);
+        let state = self.queues.lock().held.get(queue).filter(rewinding).map(state);
+        let (source, epoch, position, locked_until) = state.ok_or_else(rejected)?;
+        if locked_until.is_some_and(|until| until <= Instant::now()) {
+            return Err(rejected());
+        }
+        let deadline = locked_until.map_or(deadline, |until| until.min(deadline));
+        let positions = self.shared.sync_queues(&source, Vec::new(), None, deadline).await?.positions;
+        let stored =
+            positions.get(queue.id as usize).filter(|stored| stored.epoch == epoch).ok_or_else(rejected)?;
+        if stored.committed && stored.offset > position {
+            self.shared.set_offset(&source, queue.id, position, deadline).await.map_err(commit_error)?;
+        }
+        if let Some(held) = self.queues.lock().held.get_mut(queue) {
+            held.rewinding = false;
+            held.committed = stored.committed.then_some(stored.offset.min(position));
+        }
+        Ok(())
+    }
+}
+
+/// A commit without a response may have been applied.
+fn commit_error(error: ReceiveError) -> PullError {
+    match error {
+        ReceiveError::Unavailable(cause) => RequestError::Unknown(cause).into(),
+        error => error.into(),
+    }
 }
 
 impl PullConsumer {
@@ -151,27 +188,30 @@ impl PullConsumer {
         }
     }
 
-    /// Durably commits the position in each queue. A commit never lowers an offset, so it is safe to retry.
+    /// Durably commits the position in each queue. It lowers an offset only after a [seek](Self::seek), and is safe to retry.
     pub async fn commit(&mut self) -> Result<(), PullError> {
         if self.pull.options.broadcast_from.is_some() {
             return Err(PullError::Broadcasting);
         }
         let (pull, mut by_source) = (&self.pull, HashMap::new());
+        // One at a time, so that heartbeats get their turn.
+        let (mut rewound, deadline) = (Ok(()), pull.shared.deadline());
+        for queue in self.assignment() {
+            rewound = rewound.and(pull.rewind(&queue, deadline).await);
+        }
         let (uncommitted, lost) = pull.queues.lock().uncommitted();
         for (source, position) in uncommitted {
             by_source.entry(source.origin()).or_insert((source, Vec::new())).1.push(position);
         }
         let requests = by_source.into_values().map(|(source, commits)| async move {
             let response =
-                match pull.shared.sync_queues(&source, commits.clone(), None, pull.shared.deadline()).await {
-                    Err(ReceiveError::Unavailable(cause)) => return Err(RequestError::Unknown(cause).into()),
-                    response => response?,
-                };
+                pull.shared.sync_queues(&source, commits.clone(), None, pull.shared.deadline()).await;
+            let response = response.map_err(commit_error)?;
             pull.queues.lock().record_commits(&source, &commits, &response.rejected_commits);
             let rejected = response.rejected_commits.first();
             rejected.map_or(Ok(()), |id| Err(PullError::CommitRejected(queue_of(&source, *id))))
         });
-        join_all(requests).await.into_iter().collect::<Result<(), _>>()?;
+        join_all(requests).await.into_iter().chain([rewound]).collect::<Result<(), _>>()?;
         lost.map_or(Ok(()), |queue| Err(PullError::CommitRejected(queue)))
     }
 
@@ -192,8 +232,8 @@ impl PullConsumer {
 
     /// Moves the position in an assigned queue and returns the new offset. The next poll continues there.
     ///
-    /// Seeking back does not lower the committed offset, at which the queue's next holder starts. To rewind the whole
-    /// group, reset its offsets with [`Admin`](crate::admin::Admin); running consumers follow.
+    /// After a seek back, the next [`commit`](Self::commit) lowers the committed offset. With auto-commit, this call
+    /// does; if that fails, the position has moved nevertheless, and `commit` or `close` tries again.
     ///
     /// ```no_run
     /// # async fn example(mut consumer: mq_client::PullConsumer) -> Result<(), mq_client::PullError> {
@@ -219,7 +259,10 @@ impl PullConsumer {
                 return Err(PullError::OffsetOutOfRange { offset, first, end });
             }
         }
-        pull.queues.lock().held.get_mut(queue).ok_or_else(not_assigned)?.move_to(pull, offset);
+        pull.queues.lock().held.get_mut(queue).ok_or_else(not_assigned)?.seek(pull, offset);
+        if pull.options.commits_automatically() {
+            pull.rewind(queue, pull.shared.deadline()).await?;
+        }
         Ok(offset)
     }
 

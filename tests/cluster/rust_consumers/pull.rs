@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use mq_client::{
-    FilterExpression, MessageQueue, MessageView, PullConsumer, PullConsumerBuilder, PullError, RequestError,
-    SeekTo,
+    FilterExpression, Message, MessageQueue, MessageView, PullConsumer, PullConsumerBuilder, PullError,
+    RequestError, SeekTo,
 };
 use mq_protocol::cluster::queue_sharing_client::QueueSharingClient;
 use mq_protocol::cluster::{
-    DeleteTopicRequest, QueueMember, QueuePosition, SyncQueuesRequest, SyncQueuesResponse,
+    DeleteTopicRequest, PutTopicRequest, QueueMember, QueuePosition, SyncQueuesRequest, SyncQueuesResponse,
 };
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::{headers, v2};
 use mq_tests::{CommandExt, TIMEOUT, assert_exactly_once};
 use tonic::transport::{Channel, Endpoint};
 
-use super::{HALF, Run, TOTAL, number};
+use super::{HALF, Run, TOTAL, number, until};
 
 const WAIT: Duration = Duration::from_millis(50);
 
@@ -109,7 +109,7 @@ pub async fn manual_assignment_seek_and_reset(run: &Run) {
         );
     }
     consumer.commit().await.expect("failed to commit");
-    assert_eq!(consumer.committed(queue).await, Ok(Some(5)), "a commit never lowers the offset");
+    assert_eq!(consumer.committed(queue).await, Ok(Some(1)), "a commit follows a seek back");
     let beyond = consumer.seek(queue, SeekTo::Offset(TOTAL + 1)).await;
     assert!(matches!(beyond, Err(PullError::OffsetOutOfRange { first: 0, .. })), "{beyond:?}");
     assert_eq!(consumer.seek(&queues[1], SeekTo::End).await, Err(PullError::NotAssigned(queues[1].clone())));
@@ -124,6 +124,47 @@ pub async fn manual_assignment_seek_and_reset(run: &Run) {
     while poll(&mut consumer, 1).await.first().is_none_or(|message| message.queue_offset() > 0) {}
     consumer.commit().await.expect("failed to commit after the reset");
     assert_eq!(consumer.committed(queue).await, Ok(Some(1)));
+
+    consumer.close().await.expect("failed to close");
+    let mut automatic =
+        self::builder(run, "manual").assign([queue.clone()]).start().await.expect("failed to start");
+    assert_eq!(automatic.seek(queue, SeekTo::Beginning).await, Ok(0));
+    assert_eq!(automatic.committed(queue).await, Ok(Some(0)), "auto-commit follows a seek back");
+}
+
+/// The topic is in a namespace, and leaves the route while it is not readable.
+pub async fn broadcast_resumes_in_a_copy_that_returns(run: &Run) {
+    let client = run.client().0;
+    let producer = client.producer().timeout(TIMEOUT).build().expect("valid settings");
+    producer.send(Message::new("notices", "1").namespace("tenant")).await.expect("failed to send");
+    let builder = client.pull_consumer("caches").namespace("tenant").timeout(TIMEOUT);
+    let builder = builder.subscribe("notices", FilterExpression::all()).broadcasting(SeekTo::Beginning);
+    let mut consumer = builder.start().await.expect("failed to start");
+    read_until(&mut consumer, &mut Vec::new(), 1).await;
+    let set_permission = async |permission| {
+        let topic = PutTopicRequest {
+            group: "broker-c".to_owned(),
+            namespace: "tenant".to_owned(),
+            name: "notices".to_owned(),
+            permission: Some(permission),
+            ..Default::default()
+        };
+        while client.admin().put_topic(topic.clone()).await.is_err() {
+            tokio::time::sleep(WAIT).await;
+        }
+    };
+    set_permission(2).await;
+    producer.send(Message::new("notices", "2").namespace("tenant")).await.expect("failed to send");
+    run.kill().await;
+    until(|| consumer.assignment().is_empty()).await;
+    set_permission(6).await;
+    let next = loop {
+        // Polls fail while the topic is not readable.
+        if let Some(message) = consumer.poll(1, WAIT).await.unwrap_or_default().pop() {
+            break message;
+        }
+    };
+    assert_eq!(number(&next), 2);
 }
 
 pub async fn broadcasting(run: &Run) {

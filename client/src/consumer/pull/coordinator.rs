@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::queues::Held;
+use super::queues::{Held, SyncOrder};
 use super::{Pull, SeekTo, no_such_queue, queue_of};
 use crate::client::millis;
 use crate::consumer::receive::Source;
@@ -36,6 +36,7 @@ pub(super) struct Coordinator {
     /// The queues that are given up, with their final commits, until the leader has confirmed that.
     releasing: BTreeMap<u32, Option<QueuePosition>>,
     sequence: u32,
+    sync_order: SyncOrder,
 }
 
 impl Coordinator {
@@ -55,8 +56,15 @@ impl Coordinator {
         if pull.options.assigned.is_some() && assigned.is_empty() {
             return None;
         }
-        let coordinator =
-            Self { pull: Arc::clone(pull), source, start, assigned, releasing: BTreeMap::new(), sequence: 0 };
+        let coordinator = Self {
+            pull: Arc::clone(pull),
+            source,
+            start,
+            assigned,
+            releasing: BTreeMap::new(),
+            sequence: 0,
+            sync_order: SyncOrder::default(),
+        };
         let (joined, result) = oneshot::channel();
         crate::spawn("pull-coordinator", pull.coordinators.track_future(coordinator.run(stop, joined)));
         Some(result)
@@ -99,6 +107,7 @@ impl Coordinator {
     }
 
     async fn sync(&mut self, leaving: bool) -> Result<(), ReceiveError> {
+        let _order = Arc::clone(&self.sync_order).lock_owned().await;
         let (pull, sent) = (Arc::clone(&self.pull), Instant::now());
         let (commits, member) = self.prepare(leaving, sent);
         if leaving && commits.is_empty() && member.is_none() {
@@ -134,6 +143,13 @@ impl Coordinator {
                 renewal_due |= held.has_lapsed(now + options.session * 2 / 3);
             }
         }
+        if leaving && options.broadcast_from.is_some() {
+            let positions = queues
+                .of(&self.source)
+                .map(|(id, held)| (queue_of(&self.source, id), (held.epoch, held.position)));
+            let mut positions = positions.collect();
+            queues.suspended.append(&mut positions);
+        }
         self.releasing.keys().for_each(|id| queues.remove(queue_of(&self.source, *id)));
         commits.extend(self.releasing.values().flatten());
         let mut unlock: BTreeSet<_> = self.releasing.keys().copied().collect();
@@ -158,8 +174,6 @@ impl Coordinator {
     fn follow_offsets(&self, positions: &[QueuePosition]) {
         let (mut queues, broadcasting) =
             (self.pull.queues.lock(), self.pull.options.broadcast_from.is_some());
-        let topic_of =
-            |epoch: Option<QueueEpoch>| epoch.map(|epoch| (epoch.topic_id, epoch.topic_incarnation));
         let (mut gone, mut reset) = (Vec::new(), None);
         for (id, held) in queues.of(&self.source) {
             match positions.get(id as usize).filter(|stored| topic_of(stored.epoch) == topic_of(held.epoch)) {
@@ -167,11 +181,11 @@ impl Coordinator {
                 Some(stored) if stored.epoch != held.epoch && !broadcasting => {
                     reset = held.is_in_use().then_some(id).or(reset);
                     (held.epoch, held.committed) = (stored.epoch, stored.committed.then_some(stored.offset));
+                    held.rewinding = false;
                     held.move_to(&self.pull, stored.offset);
                 }
-                Some(stored) => {
-                    held.committed = held.committed.max(stored.committed.then_some(stored.offset))
-                }
+                // Also a lower offset, so that the next commit repairs a rewind that arrived late.
+                Some(stored) => held.committed = stored.committed.then_some(stored.offset),
             }
         }
         gone.into_iter().for_each(|id| queues.remove(queue_of(&self.source, id)));
@@ -193,10 +207,10 @@ impl Coordinator {
             let held = queues
                 .held
                 .entry(queue)
-                .or_insert_with(|| Held::new(pull, &self.source, stored, stored.offset));
+                .or_insert_with(|| Held::new(pull, &self.source, &self.sync_order, stored, stored.offset));
             if held.has_lapsed(now) {
                 // Another member may have held the queue meanwhile.
-                if stored.offset > held.position {
+                if stored.offset > held.position && !held.rewinding {
                     held.move_to(pull, stored.offset);
                 }
                 pull.changed.notify_one();
@@ -216,22 +230,32 @@ impl Coordinator {
 
     /// Starts to read the queues of a consumer that takes no locks.
     async fn open_assigned(&mut self, positions: &[QueuePosition]) -> Result<(), ReceiveError> {
-        let (pull, source, start) = (&self.pull, &self.source, self.start);
+        let (pull, source, sync_order, start) = (&self.pull, &self.source, &self.sync_order, self.start);
         if pull.options.assigned.is_none() {
             self.assigned = positions.iter().map(|stored| stored.queue).collect();
         }
         let held: BTreeSet<_> = pull.queues.lock().of(source).map(|(id, _)| id).collect();
         let open = self.assigned.difference(&held).map(|id| async move {
             let stored = positions.get(*id as usize).ok_or_else(|| no_such_queue(&queue_of(source, *id)))?;
-            let offset = match pull.options.broadcast_from {
-                Some(_) => pull.shared.find_offset(source, *id, start).await?,
-                None => stored.offset,
+            let queue = queue_of(source, *id);
+            let suspended = pull.queues.lock().suspended.remove(&queue);
+            let offset = match suspended {
+                Some((epoch, position)) if topic_of(epoch) == topic_of(stored.epoch) => position,
+                _ if pull.options.broadcast_from.is_some() => {
+                    pull.shared.find_offset(source, *id, start).await?
+                }
+                _ => stored.offset,
             };
-            pull.queues.lock().held.insert(queue_of(source, *id), Held::new(pull, source, stored, offset));
+            pull.queues.lock().held.insert(queue, Held::new(pull, source, sync_order, stored, offset));
             Ok::<_, ReceiveError>(())
         });
         try_join_all(open).await?;
         self.start = SeekTo::Beginning;
         Ok(())
     }
+}
+
+/// Returns the part of an epoch that changes when the topic is deleted and created again.
+fn topic_of(epoch: Option<QueueEpoch>) -> Option<(u32, u32)> {
+    epoch.map(|epoch| (epoch.topic_id, epoch.topic_incarnation))
 }

@@ -12,6 +12,9 @@ use crate::consumer::receive::Source;
 use crate::error::ReceiveError;
 use crate::message::{MessageQueue, MessageView};
 
+/// Held during a coordinator's request and during a rewind, which an earlier automatic commit would otherwise undo.
+pub(super) type SyncOrder = Arc<tokio::sync::Mutex<()>>;
+
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     pub(super) held: BTreeMap<MessageQueue, Held>,
@@ -19,6 +22,8 @@ pub(super) struct Queues {
     pub(super) error: Option<ReceiveError>,
     /// A queue that was taken away or reset while the application worked on its messages.
     pub(super) lost: Option<MessageQueue>,
+    /// Where a broadcasting consumer stopped in the queues that have left the route, in case they return.
+    pub(super) suspended: BTreeMap<MessageQueue, (Option<QueueEpoch>, u64)>,
     /// The index of the queue at which the next poll starts.
     turn: usize,
 }
@@ -33,6 +38,10 @@ pub(super) struct Held {
     /// The position before the last poll, or at the last commit.
     pub(super) processed: u64,
     pub(super) committed: Option<u64>,
+    /// Whether the application has sought back, and the committed offset has yet to follow.
+    pub(super) rewinding: bool,
+    /// The coordinator's [`SyncOrder`].
+    pub(super) sync_order: SyncOrder,
     /// The lock ends no earlier than this. `None` if the queue needs no lock.
     pub(super) locked_until: Option<Instant>,
     /// Since when the queue is assigned to another member.
@@ -41,7 +50,13 @@ pub(super) struct Held {
 }
 
 impl Held {
-    pub(super) fn new(pull: &Arc<Pull>, source: &Source, stored: &QueuePosition, offset: u64) -> Self {
+    pub(super) fn new(
+        pull: &Arc<Pull>,
+        source: &Source,
+        sync_order: &SyncOrder,
+        stored: &QueuePosition,
+        offset: u64,
+    ) -> Self {
         Self {
             source: source.clone(),
             id: stored.queue,
@@ -49,6 +64,8 @@ impl Held {
             position: offset,
             processed: offset,
             committed: stored.committed.then_some(stored.offset),
+            rewinding: false,
+            sync_order: Arc::clone(sync_order),
             locked_until: None,
             revoked: None,
             reader: Reader::start(pull, source, stored.queue, offset),
@@ -58,6 +75,11 @@ impl Held {
     pub(super) fn move_to(&mut self, pull: &Arc<Pull>, offset: u64) {
         (self.position, self.processed) = (offset, offset);
         self.reader = Reader::start(pull, &self.source, self.id, offset);
+    }
+
+    pub(super) fn seek(&mut self, pull: &Arc<Pull>, offset: u64) {
+        self.rewinding |= offset < self.position.max(self.committed.unwrap_or(0));
+        self.move_to(pull, offset);
     }
 
     /// Returns whether the application may still be working on messages of this queue.
@@ -123,6 +145,8 @@ impl Queues {
         for held in self.held.values_mut() {
             match held.commit(held.position) {
                 Some(commit) => commits.push((held.source.clone(), commit)),
+                // Its rewind has failed, so the position is not committed.
+                None if held.rewinding => {}
                 None => held.processed = held.position,
             }
         }

@@ -1,4 +1,4 @@
-//! The requests of a pull consumer, all of which are idempotent.
+//! The requests of a pull consumer, all of which are safe to retry.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -75,6 +75,27 @@ impl Shared {
             (result.code, result.message)
         };
         self.call(source, deadline, RetryPolicy::WRITE, rpc, status).await
+    }
+
+    /// Sets the consumer group's offset unconditionally.
+    pub(super) async fn set_offset(
+        &self,
+        source: &Source,
+        queue: u32,
+        offset: u64,
+        deadline: Instant,
+    ) -> Result<(), ReceiveError> {
+        let body = v2::UpdateOffsetRequest {
+            group: Some(self.group.clone()),
+            message_queue: Some(wire_queue(source, queue)),
+            offset: offset.try_into().unwrap_or(i64::MAX),
+        };
+        let rpc = |channel, hop: Hop| {
+            let (mut client, request) = (self.core.messaging(channel), hop.request(&self.core, body.clone()));
+            async move { client.update_offset(request).await }
+        };
+        let status = |response: &v2::UpdateOffsetResponse| status_of(response.status.as_ref());
+        self.call(source, deadline, RetryPolicy::WRITE, rpc, status).await.map(drop)
     }
 
     pub(super) async fn find_offset(
