@@ -16,6 +16,7 @@ use mq_client::{
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::{headers, v2};
 use mq_tests::{Cluster, ClusterBuilder, CommandExt, TIMEOUT, block_on, wait_until};
+use serde_json::json;
 use tokio::sync::watch;
 
 const GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
@@ -375,6 +376,30 @@ async fn interceptors(failover: &Failover<'_>) {
     producer.send(Message::new("traced", "")).await.expect_err("the body is empty");
     let expected: Vec<_> = batch.into_iter().map(Some).chain([None]).collect();
     assert_eq!(tracer.finished.lock().expect("not poisoned")[receipts.len()..], expected);
+}
+
+#[test]
+fn batch_for_a_former_write_queue_stays_together_and_queries_show_its_original_bodies() {
+    let cluster = Cluster::builder().set("balance_leaders", "false").start();
+    cluster.admin("topic create --topic orders --queues 4").run();
+    let bodies = ["first ", "second ", "third "].map(|word| word.repeat(1_000));
+    let receipts = block_on(async {
+        let producer = producer(&cluster);
+        let started = Instant::now();
+        let queues = loop {
+            match producer.queues("orders").await {
+                Ok(queues) => break queues,
+                Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
+            }
+        };
+        // A route is refreshed only after it was used, so the batch is sent with the old one.
+        cluster.admin("updateTopic -t orders -w 2").run();
+        producer.send_batch(bodies.clone().map(|body| Message::new("orders", body).queue(&queues[3]))).await
+    });
+    for (receipt, body) in receipts.expect("stored").iter().zip(&bodies) {
+        let found = cluster.admin(&format!("queryMsgByOffset -t orders -i 1 -o {}", receipt.offset)).json();
+        assert_eq!((&found["message_id"], &found["body"]), (&json!(receipt.message_id), &json!(body)));
+    }
 }
 
 /// Relays connections to `target`, and delays what clients write while `slow` is set.

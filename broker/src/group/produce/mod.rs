@@ -148,8 +148,8 @@ impl BrokerGroup {
         if let Some(priority) = property(message, name::PRIORITY) {
             return priority.parse().unwrap_or(0).min(queues - 1);
         }
-        let requested = message.queue.filter(|queue| *queue < queues);
-        requested.unwrap_or_else(|| self.next_queue.fetch_add(1, Ordering::Relaxed) % queues)
+        // An outdated route can name a former write queue. Its messages stay together, so that batches keep their order.
+        message.queue.unwrap_or_else(|| self.next_queue.fetch_add(1, Ordering::Relaxed)) % queues
     }
 }
 

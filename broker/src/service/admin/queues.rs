@@ -171,8 +171,8 @@ fn limit_bytes(mut units: Vec<Unit>) -> Vec<Unit> {
     units
 }
 
-/// Converts messages with their queue offsets, and inflates the bodies that remoting producers have compressed. Stops
-/// where the inflated bodies would not fit in one response, but not before the second message.
+/// Converts messages with their queue offsets, and inflates compressed bodies. Stops where the inflated bodies would
+/// not fit in one response, but not before the second message.
 pub(super) async fn queue_records(
     service: &BrokerService,
     messages: Vec<(StoredMessage, u64)>,
@@ -182,7 +182,9 @@ pub(super) async fn queue_records(
     for (stored, offset) in messages {
         let mut record = queue_record(&stored, offset, raw)?;
         let flag = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?.system_flag;
-        if let Some(codec) = Reader::Grpc.unreadable(flag).filter(|_| !raw) {
+        // The response does not name an encoding, and no codec is known to both of these readers.
+        let codec = Reader::Grpc.unreadable(flag).or_else(|| Reader::Zlib.unreadable(flag));
+        if let Some(codec) = codec.filter(|_| !raw) {
             record.body = service.inflate(codec, record.body).await;
         }
         bytes += record.body.len() as u64;

@@ -274,7 +274,8 @@ async fn compressed_bodies_cross_between_the_protocols() {
 
     let read = ReadQueueRequest { topic: "t".into(), ..Default::default() };
     let listed = admin(&configs[0]).read_queue(read).await.expect("a response").into_inner().records;
-    assert!(listed.iter().map(|record| &record.body[..]).eq(expected), "mqadmin sees what gRPC clients see");
+    let inflated: [&[u8]; 4] = [&short, &short, &long, b"corrupt"];
+    assert!(listed.iter().map(|record| &record.body[..]).eq(inflated), "mqadmin sees the original bodies");
     stop(brokers).await;
 }
 
