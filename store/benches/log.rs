@@ -1,6 +1,6 @@
 //! Log benchmarks: `cargo bench -p mq-store --bench log -- DIR [MIB]`. DIR is on the file system to measure.
 //!
-//! 1. Sequential synced appends of 4, 64 and 256 KiB, alternating without and with zeroing ahead. Prints p50
+//! 1. Sequential synced appends of 4, 16 and 256 KiB, alternating without and with zeroing ahead. Prints p50
 //!    and p99 latency in microseconds, and MiB/s.
 //! 2. Sequential reads of 1 KiB items evicted from the tail ring, alternating non-blocking and blocking reads
 //!    (excluding the thread handoff that a server needs for the latter). Prints nanoseconds per item.
@@ -102,10 +102,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let dir = args.next().ok_or("usage: log DIR [MIB]")?;
     let total = args.next().map_or(Ok(128), |mib| mib.parse::<usize>())? << 20;
     println!("zero-ahead  | entry KiB | p50 us | p99 us | MiB/s");
-    for len in [4 << 10, 64 << 10, 256 << 10] {
+    for len in [4 << 10, 16 << 10, 256 << 10] {
         // Write fewer bytes with small entries, so that each case takes a few seconds.
         let total = total.min(len * 8192);
-        for (name, ahead) in [("no", 0), ("yes", 64 << 20), ("no", 0), ("yes", 64 << 20)] {
+        for (name, ahead) in [("no", 0), ("yes", 4 << 20), ("no", 0), ("yes", 4 << 20)] {
             let directory = tempfile::tempdir_in(&dir)?;
             let mut times = append_all(directory.path(), ahead, len, total)?;
             let all: u64 = times.iter().sum();

@@ -34,6 +34,14 @@ pub struct Delivery {
 
 /// Builds the message for a consumer, with an MD5 body digest. The body shares the record's bytes.
 pub fn deliver(record: &Bytes, delivery: Delivery) -> Result<v2::Message, FormatError> {
+    let mut message = deliver_without_digest(record, delivery)?;
+    let digest = v2::Digest { r#type: v2::DigestType::Md5.into(), checksum: md5_upper_hex(&message.body) };
+    message.system_properties.get_or_insert_default().body_digest = Some(digest);
+    Ok(message)
+}
+
+/// Like [`deliver`], for a consumer that does not verify the digest.
+pub fn deliver_without_digest(record: &Bytes, delivery: Delivery) -> Result<v2::Message, FormatError> {
     let parsed = Record::parse(record)?;
     let mut properties = Properties::parse(parsed.properties)?;
     properties.overlay(Properties::parse(&delivery.overlay)?);
@@ -56,13 +64,12 @@ fn system_properties(
     let text = |key: &str| properties.get(key).map(str::to_owned);
     let compressed = record.system_flag & FLAG_COMPRESSED != 0;
     let body_encoding = if compressed { v2::Encoding::Gzip } else { v2::Encoding::Identity };
-    let digest = v2::Digest { r#type: v2::DigestType::Md5.into(), checksum: md5_upper_hex(record.body) };
     let seconds = properties.get(name::CHECK_IMMUNITY_TIME).and_then(|value| value.parse().ok());
     v2::SystemProperties {
         tag: text(name::TAGS),
         keys: properties.keys(),
         message_id: text(name::UNIQ_KEY).unwrap_or_default(),
-        body_digest: Some(digest),
+        body_digest: None,
         body_encoding: body_encoding.into(),
         message_type: message_type(properties).into(),
         born_timestamp: Some(timestamp(record.born_timestamp)),

@@ -19,7 +19,7 @@ mod send;
 mod time;
 
 pub use check::{MessageLimits, check_message};
-pub use deliver::{Delivery, deliver};
+pub use deliver::{Delivery, deliver, deliver_without_digest};
 pub use send::{Arrival, EncodedMessage, content_type, encode_message, encode_properties, encode_record};
 pub use time::{duration, timestamp, timestamp_ms};
 

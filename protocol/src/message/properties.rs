@@ -239,10 +239,15 @@ fn split_by_length(joined: &str, lengths: &str) -> Option<Vec<String>> {
 /// Looks up one key without decoding the others, as tag filters do for every record.
 #[must_use]
 pub fn find<'a>(bytes: &'a [u8], key: &str) -> Option<&'a str> {
-    let property = bytes.split(|byte| *byte == VALUE_END).rfind(|property| {
-        property.strip_prefix(key.as_bytes()).is_some_and(|rest| rest.first() == Some(&KEY_END))
-    })?;
-    std::str::from_utf8(&property[key.len() + 1..]).ok()
+    let mut rest = bytes;
+    loop {
+        let end = memchr::memrchr(VALUE_END, rest);
+        let property = &rest[end.map_or(0, |end| end + 1)..];
+        if property.get(key.len()) == Some(&KEY_END) && property.starts_with(key.as_bytes()) {
+            return std::str::from_utf8(&property[key.len() + 1..]).ok();
+        }
+        rest = &rest[..end?];
+    }
 }
 
 #[cfg(test)]

@@ -91,13 +91,21 @@ pub struct RecordBuilder<'a> {
 impl RecordBuilder<'_> {
     /// Encodes the record.
     pub fn encode(&self) -> Result<Vec<u8>, FormatError> {
+        let mut out = Vec::new();
+        self.encode_into(&mut out)?;
+        Ok(out)
+    }
+
+    /// Appends the record to `out`.
+    pub fn encode_into(&self, out: &mut Vec<u8>) -> Result<(), FormatError> {
         check_len("topic", self.topic.len(), TOPIC_LIMIT)?;
         check_len("properties", self.properties.len(), PROPERTIES_LIMIT)?;
         let long_topic = self.topic.len() > SHORT_TOPIC_LIMIT;
         let size = self.size();
         check_len("record", size, i32::MAX as usize)?;
 
-        let mut out = Vec::with_capacity(size);
+        let start = out.len();
+        out.reserve_exact(size);
         out.extend_from_slice(&(size as u32).to_be_bytes());
         out.extend_from_slice(&(if long_topic { MAGIC_V2 } else { MAGIC_V1 }).to_be_bytes());
         out.extend_from_slice(&body_crc(self.body).to_be_bytes());
@@ -106,9 +114,9 @@ impl RecordBuilder<'_> {
         out.extend_from_slice(&[0; 16]);
         out.extend_from_slice(&self.flags_with_hosts().to_be_bytes());
         out.extend_from_slice(&self.born_timestamp.to_be_bytes());
-        put_host(&mut out, self.born_host);
+        put_host(out, self.born_host);
         out.extend_from_slice(&[0; 8]);
-        put_host(&mut out, self.store_host);
+        put_host(out, self.store_host);
         out.extend_from_slice(&self.reconsume_times.to_be_bytes());
         out.extend_from_slice(&self.prepared_offset.to_be_bytes());
         out.extend_from_slice(&(self.body.len() as u32).to_be_bytes());
@@ -121,8 +129,8 @@ impl RecordBuilder<'_> {
         out.extend_from_slice(self.topic.as_bytes());
         out.extend_from_slice(&(self.properties.len() as u16).to_be_bytes());
         out.extend_from_slice(self.properties);
-        debug_assert_eq!(out.len(), size, "record size mismatch");
-        Ok(out)
+        debug_assert_eq!(out.len() - start, size, "record size mismatch");
+        Ok(())
     }
 
     /// Returns the encoded size.
