@@ -29,6 +29,7 @@ struct Op {
     start: u32,
     key_len: u32,
     value_len: Option<u32>,
+    is_insert: bool,
 }
 
 /// Changes that [`State::write`](super::State::write) applies atomically with the applied entry.
@@ -60,6 +61,21 @@ impl WriteBatch {
         self.bytes.extend_from_slice(value);
     }
 
+    /// Like [`WriteBatch::put`], for a key that does not exist. If it is soon deleted, the state need not write either change.
+    ///
+    /// # Panics
+    ///
+    /// As [`WriteBatch::put`].
+    pub fn insert(&mut self, family: usize, key: &[u8], value: &[u8]) {
+        self.put(family, key, value);
+        self.ops.last_mut().expect("just added").is_insert = true;
+    }
+
+    /// Returns, for each of the changes, whether it is an insert.
+    pub(super) fn inserts(&self) -> impl Iterator<Item = bool> {
+        self.ops.iter().map(|op| op.is_insert)
+    }
+
     /// Removes `key` from `family`.
     ///
     /// # Panics
@@ -75,6 +91,7 @@ impl WriteBatch {
             start: length(self.bytes.len()),
             key_len: length(key.len()),
             value_len,
+            is_insert: false,
         });
         self.bytes.extend_from_slice(key);
     }

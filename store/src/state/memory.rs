@@ -123,10 +123,11 @@ impl State for MemoryState {
     fn write(&self, batch: &WriteBatch) -> Result<(), StoreError> {
         let own = self.families();
         let mut families = self.families.write();
-        for change in batch.changes() {
+        for (change, is_insert) in batch.changes().zip(batch.inserts()) {
             match change {
                 Change::Put { family, key, value } => {
-                    families[family].insert(key.to_vec(), value.to_vec());
+                    let replaced = families[family].insert(key.to_vec(), value.to_vec());
+                    debug_assert!(!is_insert || replaced.is_none(), "inserted the existing key {key:?}");
                 }
                 Change::Delete { family, key } => {
                     families[family].remove(key);

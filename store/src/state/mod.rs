@@ -15,6 +15,8 @@ mod batch;
 mod memory;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+#[cfg(feature = "rocksdb")]
+mod write_cache;
 
 pub use batch::{Change, WriteBatch};
 pub use memory::MemoryState;

@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType,
@@ -15,7 +16,8 @@ use rocksdb::{
     WriteOptions,
 };
 
-use super::{Change, Rows, STATE_FILES, STORE_FAMILY, State, WriteBatch, own_changes};
+use super::write_cache::WriteCache;
+use super::{Change, Rows, STATE_FILES, STORE_FAMILY, State, WriteBatch};
 use crate::StoreError;
 use crate::fs::{FileSystem, OpenMode};
 
@@ -37,6 +39,14 @@ pub struct RocksState {
     names: Vec<&'static str>,
     db: DB,
     unlogged: WriteOptions,
+    cache: Mutex<WriteCache>,
+}
+
+impl Drop for RocksState {
+    fn drop(&mut self) {
+        // Nothing depends on it: only a checkpoint is durable.
+        drop(self.write_cached(&mut self.cache.lock()));
+    }
 }
 
 impl fmt::Debug for RocksState {
@@ -78,7 +88,8 @@ impl RocksState {
     fn with(fs: Arc<dyn FileSystem>, path: &Path, names: Vec<&'static str>, db: DB) -> Self {
         let mut unlogged = WriteOptions::default();
         unlogged.disable_wal(true);
-        Self { fs, path: path.to_path_buf(), names, db, unlogged }
+        let cache = Mutex::new(WriteCache::new(names.len()));
+        Self { fs, path: path.to_path_buf(), names, db, unlogged, cache }
     }
 
     fn family(&self, family: usize) -> &ColumnFamily {
@@ -89,7 +100,24 @@ impl RocksState {
         state_error(&self.path, error)
     }
 
+    /// Moves the cached changes to RocksDB in one atomic write. After an error they stay cached.
+    fn write_cached(&self, cache: &mut WriteCache) -> Result<(), StoreError> {
+        let mut rows = rocksdb::WriteBatch::default();
+        for change in cache.changes() {
+            match change {
+                Change::Put { family, key, value } => rows.put_cf(self.family(family), key, value),
+                Change::Delete { family, key } => rows.delete_cf(self.family(family), key),
+            }
+        }
+        if !rows.is_empty() {
+            self.db.write_opt(rows, &self.unlogged).map_err(|error| self.error(&error))?;
+            cache.clear();
+        }
+        Ok(())
+    }
+
     fn flush(&self) -> Result<(), StoreError> {
+        self.write_cached(&mut self.cache.lock())?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families: Vec<&ColumnFamily> = (0..self.names.len()).map(|family| self.family(family)).collect();
@@ -155,13 +183,13 @@ fn state_error(path: &Path, error: &rocksdb::Error) -> StoreError {
 /// A RocksDB snapshot, which pins the table files it needs.
 struct RocksRows<'a> {
     state: &'a RocksState,
-    snapshot: Snapshot<'a>,
+    snapshot: Result<Snapshot<'a>, StoreError>,
 }
 
 impl Rows for RocksRows<'_> {
     fn scan(&self, family: usize, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), StoreError> {
         let mut options = ReadOptions::default();
-        options.set_snapshot(&self.snapshot);
+        options.set_snapshot(self.snapshot.as_ref().map_err(Clone::clone)?);
         options.fill_cache(false);
         self.state.scan_with(options, family, &[], None, visit)
     }
@@ -198,6 +226,9 @@ impl RocksState {
 
 impl State for RocksState {
     fn get(&self, family: usize, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        if let Some(cached) = self.cache.lock().get(family, key) {
+            return Ok(cached.map(<[u8]>::to_vec));
+        }
         self.db.get_cf(self.family(family), key).map_err(|error| self.error(&error))
     }
 
@@ -208,25 +239,23 @@ impl State for RocksState {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
+        let mut cache = self.cache.lock();
+        if cache.has_changes(family) {
+            self.write_cached(&mut cache)?;
+        }
+        drop(cache);
         self.scan_with(ReadOptions::default(), family, from, to, visit)
     }
 
     fn snapshot(&self, read: &mut dyn FnMut(&dyn Rows)) {
-        read(&RocksRows { state: self, snapshot: self.db.snapshot() });
+        let written = self.write_cached(&mut self.cache.lock());
+        read(&RocksRows { state: self, snapshot: written.map(|()| self.db.snapshot()) });
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<(), StoreError> {
-        let mut rows = rocksdb::WriteBatch::default();
-        for change in batch.changes() {
-            match change {
-                Change::Put { family, key, value } => rows.put_cf(self.family(family), key, value),
-                Change::Delete { family, key } => rows.delete_cf(self.family(family), key),
-            }
-        }
-        for (key, value) in own_changes(batch) {
-            rows.put_cf(self.family(self.families()), key, value);
-        }
-        self.db.write_opt(rows, &self.unlogged).map_err(|error| self.error(&error))
+        let mut cache = self.cache.lock();
+        cache.add(batch);
+        if cache.is_full() { self.write_cached(&mut cache) } else { Ok(()) }
     }
 
     fn checkpoint(&self, path: &Path) -> Result<(), StoreError> {

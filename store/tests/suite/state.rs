@@ -1,11 +1,12 @@
 //! The in-memory and RocksDB states behave identically.
 #![cfg(feature = "rocksdb")]
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use mq_store::state::{RocksState, applied, membership};
-use mq_store::{EntryId, FileSystem, MemoryState, OsFileSystem, State, WriteBatch};
+use mq_store::{Change, EntryId, FileSystem, MemoryState, OsFileSystem, State, WriteBatch};
 use proptest::prelude::*;
 
 const FAMILIES: &[&str] = &["first", "second"];
@@ -74,15 +75,23 @@ proptest! {
         let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
         let memory = MemoryState::new(fs.clone(), FAMILIES);
         let rocks = open(&dir.path().join("live"), true);
-        let mut batch = WriteBatch::new();
+        let (mut batch, mut keys) = (WriteBatch::new(), BTreeSet::new());
         for (number, step) in steps.iter().enumerate() {
             match step {
+                Step::Put(family, key, value) if keys.insert((*family, key)) => batch.insert(*family, key, value),
                 Step::Put(family, key, value) => batch.put(*family, key, value),
-                Step::Delete(family, key) => batch.delete(*family, key),
+                Step::Delete(family, key) => {
+                    keys.remove(&(*family, key));
+                    batch.delete(*family, key);
+                }
                 Step::Write => {
                     batch.set_applied(EntryId::new(1, number as u64));
                     memory.write(&batch).expect("write");
                     rocks.write(&batch).expect("write");
+                    for change in batch.changes() {
+                        let (Change::Put { family, key, .. } | Change::Delete { family, key }) = change;
+                        assert_eq!(rocks.get(family, key).expect("get"), memory.get(family, key).expect("get"));
+                    }
                     batch.clear();
                 }
                 Step::Checkpoint => {
