@@ -20,8 +20,8 @@ struct Published {
 pub(super) enum CachedRead {
     /// All requested units that are published.
     Units(Vec<Unit>),
-    /// The range is published but must be read from the files.
-    Cold { from: u64, to: u64 },
+    /// The units `from..to` must be read from the files. `rest` follows them.
+    Cold { from: u64, to: u64, rest: Vec<Unit> },
     /// The offset is below the queue's minimum.
     Below { min: u64 },
 }
@@ -76,6 +76,12 @@ impl Queue {
         (published.min, published.max)
     }
 
+    /// Returns the offset of the oldest cached unit.
+    pub fn first_cached(&self) -> u64 {
+        let published = self.published.read();
+        published.max - published.tail.len() as u64
+    }
+
     /// Reads at most `max` units starting at `from`.
     pub fn read_hot(&self, from: u64, max: usize) -> CachedRead {
         let published = self.published.read();
@@ -87,15 +93,15 @@ impl Queue {
             return CachedRead::Units(Vec::new());
         }
         let tail_start = published.max - published.tail.len() as u64;
+        let [start, end] = [from, to].map(|offset| offset.saturating_sub(tail_start) as usize);
+        let cached = published.tail.range(start..end).copied().collect();
         if from < tail_start {
-            return CachedRead::Cold { from, to };
+            return CachedRead::Cold { from, to: to.min(tail_start), rest: cached };
         }
-        let start = (from - tail_start) as usize;
-        let end = (to - tail_start) as usize;
-        CachedRead::Units(published.tail.range(start..end).copied().collect())
+        CachedRead::Units(cached)
     }
 
-    /// Makes units visible. They are already in the file.
+    /// Makes units visible.
     pub fn publish(&self, units: impl Iterator<Item = Unit>) {
         let mut published = self.published.write();
         let before = published.tail.len();
@@ -109,7 +115,7 @@ impl Queue {
         published.min = published.min.max(min.min(published.max));
     }
 
-    /// Evicts the `count` oldest cached units.
+    /// Evicts the `count` oldest cached units, which must be in the files.
     pub fn evict(&self, count: usize) {
         let mut published = self.published.write();
         let count = count.min(published.tail.len());

@@ -37,8 +37,8 @@ impl Default for QueueConfig {
 
 /// The ConsumeQueues of a broker group. One thread appends and publishes, any thread reads.
 ///
-/// Published units survive a process crash, and a power loss after [`QueueTable::sync`]. Lost units are
-/// rebuilt from the log.
+/// Written units survive a process crash, and all published ones a power loss after [`QueueTable::sync`]. Lost units
+/// are rebuilt from the log.
 #[derive(Clone)]
 pub struct QueueTable(pub(super) Arc<Table>);
 
@@ -225,17 +225,23 @@ impl QueueTable {
 
     /// Writes the buffered units without syncing, and makes them visible.
     pub fn publish(&self) -> Result<(), StoreError> {
+        self.publish_cached()?;
+        self.write_published()
+    }
+
+    /// Makes the buffered units visible. They are written later, in larger batches, and at the latest by
+    /// [`QueueTable::sync`].
+    pub fn publish_cached(&self) -> Result<(), StoreError> {
         let mut writer = self.0.writer.lock();
         writer.ensure_healthy()?;
         let pending = std::mem::take(&mut writer.pending);
-        for batch in pending.values() {
-            let written = writer.write(self.0.fs.as_ref(), &self.0.root, &self.0.files, batch);
-            written.map_err(|error| writer.fail(error))?;
-        }
-        for batch in pending.into_values() {
-            writer.publish(batch, self.0.config.hot_units);
-        }
-        Ok(())
+        pending.into_values().try_for_each(|batch| writer.publish(&self.0, batch, self.0.config.hot_units))
+    }
+
+    fn write_published(&self) -> Result<(), StoreError> {
+        let ids: Vec<QueueId> = self.0.writer.lock().unwritten.keys().copied().collect();
+        // One queue at a time, so that the apply thread can keep appending.
+        ids.into_iter().try_for_each(|id| self.0.writer.lock().write(&self.0, id))
     }
 
     /// Reads at most `max` published units starting at `from`; none at or past the end. May block. Fails with
@@ -244,9 +250,11 @@ impl QueueTable {
         let Some(queue) = self.0.queue(id) else { return Ok(Vec::new()) };
         match queue.read_hot(from.0, max.min(self.0.config.read_units)) {
             CachedRead::Units(units) => Ok(units),
-            CachedRead::Cold { from, to } => {
+            CachedRead::Cold { from, to, rest } => {
                 self.0.verify(&queue, from, to)?;
-                self.0.read_files(id, from, to)
+                let mut units = self.0.read_files(id, from, to)?;
+                units.extend(rest);
+                Ok(units)
             }
             CachedRead::Below { min } => {
                 Err(StoreError::BelowMinimum { queue: id, minimum: QueueOffset(min), found: from })
@@ -301,6 +309,7 @@ impl QueueTable {
 
     /// Makes all published units durable, syncing files and then directories.
     pub fn sync(&self) -> Result<(), StoreError> {
+        self.write_published()?;
         let dirty = {
             let mut writer = self.0.writer.lock();
             writer.ensure_healthy()?;
@@ -383,6 +392,7 @@ impl Table {
     /// Deletes a queue's directory, and its topic's if that becomes empty.
     fn delete_files(&self, writer: &mut Writer, id: QueueId) -> Result<(), StoreError> {
         self.files.forget(id);
+        writer.unwritten.remove(&id);
         writer.dirty.forget(&self.root, id);
         let (queue, topic) = (queue_dir(&self.root, id), topic_dir(&self.root, id));
         if self.fs.exists(&queue)? {

@@ -1,23 +1,28 @@
-//! Writes the ConsumeQueues of a group. A unit (one queue entry) passes through three steps:
+//! Writes the ConsumeQueues of a group. A unit (one queue entry) passes through four steps:
 //!
 //! 1. *Append* buffers it in memory, where readers cannot see it.
-//! 2. *Publish* writes the buffered units, with one write per queue and file, and makes them visible to readers.
-//! 3. *Sync* makes the written files durable before the next checkpoint is committed.
+//! 2. *Publish* makes it visible to readers, in the cache.
+//! 3. *Write* puts it into its file: once the queue has a page of units, before the cache evicts it, or for a sync.
+//! 4. *Sync* makes the written files durable before the next checkpoint is committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::files::{FileId, OpenFiles, byte_in_file, file_path, queue_dir, topic_dir};
+use super::files::{FileId, byte_in_file, file_path, queue_dir, topic_dir};
 use super::queue::Queue;
+use super::table::Table;
 use super::unit::{UNIT_LEN, decode_run};
 use super::verify::open_replacing_dir;
 use super::{QueueId, UNITS_PER_FILE};
 use crate::StoreError;
 use crate::fs::{FileSystem, OpenMode};
 
-/// Units of one queue that are appended and not yet published.
+/// A queue is written once it has this many unwritten bytes.
+const WRITE_BYTES: usize = 4 << 10;
+
+/// Consecutive units of one queue.
 pub(super) struct Pending {
     pub queue: Arc<Queue>,
     /// Queue offset of the first unit in `bytes`.
@@ -41,7 +46,10 @@ pub(super) struct Dirty {
 
 #[derive(Default)]
 pub(super) struct Writer {
+    /// Appended and not yet published.
     pub pending: BTreeMap<QueueId, Pending>,
+    /// Published and not yet written. These units are all in the cache.
+    pub unwritten: BTreeMap<QueueId, Pending>,
     pub dirty: Dirty,
     /// Removed queues whose files a retained checkpoint may still need.
     pub removed: BTreeSet<QueueId>,
@@ -65,14 +73,15 @@ impl Writer {
         self.failed.get_or_insert(error).clone()
     }
 
-    /// Writes the appended units of one queue to its files.
-    pub fn write(
-        &mut self,
-        fs: &dyn FileSystem,
-        root: &Path,
-        files: &OpenFiles,
-        pending: &Pending,
-    ) -> Result<(), StoreError> {
+    /// Writes the unwritten units of one queue to its files.
+    pub fn write(&mut self, table: &Table, id: QueueId) -> Result<(), StoreError> {
+        self.ensure_healthy()?;
+        let Some(pending) = self.unwritten.remove(&id) else { return Ok(()) };
+        self.write_units(table, &pending).map_err(|error| self.fail(error))
+    }
+
+    fn write_units(&mut self, table: &Table, pending: &Pending) -> Result<(), StoreError> {
+        let (fs, root, files) = (table.fs.as_ref(), &table.root, &table.files);
         let mut offset = pending.first_offset;
         let mut bytes = pending.bytes.as_slice();
         while !bytes.is_empty() {
@@ -96,17 +105,27 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes written units visible to readers and caches them, evicting the oldest beyond `limit` units.
-    pub fn publish(&mut self, pending: Pending, limit: usize) {
-        let count = pending.bytes.len() / UNIT_LEN;
+    /// Makes units visible to readers and caches them, evicting the oldest beyond `limit` units.
+    pub fn publish(&mut self, table: &Table, pending: Pending, limit: usize) -> Result<(), StoreError> {
+        let (id, count) = (pending.queue.id, pending.bytes.len() / UNIT_LEN);
         pending.queue.publish(decode_run(&pending.bytes));
-        self.hot.push_back((pending.queue, count));
+        self.hot.push_back((Arc::clone(&pending.queue), count));
         self.hot_units += count;
+        let unwritten = self.unwritten.entry(id).or_insert(Pending { bytes: Vec::new(), ..pending });
+        unwritten.bytes.extend_from_slice(&pending.bytes);
+        if unwritten.bytes.len() >= WRITE_BYTES {
+            self.write(table, id)?;
+        }
         while self.hot_units > limit {
             let Some((queue, count)) = self.hot.pop_front() else { break };
+            let end = queue.first_cached() + count as u64;
+            if self.unwritten.get(&queue.id).is_some_and(|unwritten| unwritten.first_offset < end) {
+                self.write(table, queue.id)?;
+            }
             queue.evict(count);
             self.hot_units -= count;
         }
+        Ok(())
     }
 }
 

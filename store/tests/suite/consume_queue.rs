@@ -52,6 +52,30 @@ fn units_are_visible_only_after_publish() {
 }
 
 #[test]
+fn cached_units_stay_readable_and_are_written_by_a_sync() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (table, rare) = (open(dir.path()), QueueId { queue: 1, ..QUEUE });
+    append(&table, rare, 0, 1);
+    table.publish_cached().expect("publish");
+    assert!(!dir.path().join("1-1").exists(), "one unit is not worth a write");
+    // The cache holds ten units, so reads span evicted, written and unwritten ones.
+    for end in (3..=60).step_by(3) {
+        append(&table, QUEUE, end - 3, end);
+        table.publish_cached().expect("publish");
+        assert_eq!(read(&table, QUEUE, 0, 100), (0..end).map(unit).collect::<Vec<_>>());
+        assert_eq!(read(&table, rare, 0, 100), [unit(0)]);
+    }
+    append(&table, rare, 1, 2);
+    table.publish_cached().expect("publish");
+    table.sync().expect("sync");
+    drop(table);
+    let table = open(dir.path());
+    table.truncate(&next(&[(QUEUE, 60), (rare, 2)])).expect("nothing is missing");
+    assert_eq!(read(&table, QUEUE, 0, 100), (0..60).map(unit).collect::<Vec<_>>());
+    assert_eq!(read(&table, rare, 0, 100), [unit(0), unit(1)]);
+}
+
+#[test]
 fn gap_or_duplicate_is_rejected() {
     let dir = tempfile::tempdir().expect("temp dir");
     let table = open(dir.path());
