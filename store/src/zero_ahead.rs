@@ -23,14 +23,12 @@ use crate::fs::{File, FileSystem, OpenMode};
 use crate::segment::{Segment, ZEROS};
 use crate::{LogOffset, StoreError};
 
-/// Bytes zeroed per step.
-const STEP: u64 = 4 << 20;
-/// Bytes per write, which bounds the writer's wait.
-const WRITE_BYTES: u64 = 1 << 20;
-/// Zeroing starts at a write rate of the maximum range divided by this, per second: 64 KiB for 64 MiB.
-const BUSY_SHARE: u64 = 1024;
+/// Bytes zeroed per step. This bounds the writer's wait, whose sync also writes the zeros that are not synced yet.
+const STEP: u64 = 512 << 10;
+/// Zeroing starts at a write rate of the maximum range divided by this, per second: 64 KiB for 4 MiB.
+const BUSY_SHARE: u64 = 64;
 /// Larger batches gain nothing: the journal commit is a small part of their cost, and the disk writes twice.
-const LARGE_BATCH: u64 = 128 << 10;
+const LARGE_BATCH: u64 = 32 << 10;
 
 /// State shared by the writer and the zeroing thread.
 #[derive(Debug, Default)]
@@ -45,8 +43,6 @@ struct State {
     requested: Option<(Arc<dyn File>, LogOffset)>,
     /// Being zeroed.
     owned: Option<(LogOffset, LogOffset)>,
-    /// The writer is waiting for the owned range.
-    release_requested: bool,
     ended: bool,
     failed: Option<StoreError>,
 }
@@ -103,7 +99,6 @@ impl ZeroAhead {
         }
         state.claimed = state.claimed.max(to);
         while state.owned.is_some_and(|(start, _)| start < to) {
-            state.release_requested = true;
             self.shared.changed.wait(&mut state);
         }
         state.failed.clone().map_or(Ok(()), Err)
@@ -120,7 +115,6 @@ impl ZeroAhead {
     fn cancel(&self, state: &mut parking_lot::MutexGuard<'_, State>) {
         state.requested = None;
         while state.owned.is_some() {
-            state.release_requested = true;
             self.shared.changed.wait(state);
         }
     }
@@ -216,14 +210,14 @@ fn run(shared: &Shared) {
             continue;
         }
         state.owned = Some((from, step));
-        state.release_requested = false;
-        let result = parking_lot::MutexGuard::unlocked(&mut state, || zero(shared, &*file, base, from..step));
+        let result =
+            parking_lot::MutexGuard::unlocked(&mut state, || zero(&*file, from.0 - base.0, step.0 - from.0));
         state.owned = None;
         shared.changed.notify_all();
-        let result = result.and_then(|end| {
+        let result = result.and_then(|()| {
             // The range may have been cancelled in the meantime.
             if state.base == base {
-                state.ready = state.ready.max(end);
+                state.ready = state.ready.max(step);
             }
             parking_lot::MutexGuard::unlocked(&mut state, || file.sync_data())
         });
@@ -244,26 +238,10 @@ fn run(shared: &Shared) {
     }
 }
 
-/// Zeroes the range, stopping early if the writer needs it. Returns the end of the zeroed part.
-fn zero(
-    shared: &Shared,
-    file: &dyn File,
-    base: LogOffset,
-    range: std::ops::Range<LogOffset>,
-) -> Result<LogOffset> {
-    let (mut at, to) = (range.start, range.end);
-    while at < to {
-        let len = (to.0 - at.0).min(WRITE_BYTES);
-        let mut parts = vec![IoSlice::new(&ZEROS); (len / ZEROS.len() as u64) as usize];
-        parts.push(IoSlice::new(&ZEROS[..(len % ZEROS.len() as u64) as usize]));
-        file.write_at(&parts, at.0 - base.0)?;
-        at = LogOffset(at.0 + len);
-        let state = shared.state.lock();
-        if state.release_requested || state.ended {
-            break;
-        }
-    }
-    Ok(at)
+fn zero(file: &dyn File, offset: u64, len: u64) -> Result<()> {
+    let mut parts = vec![IoSlice::new(&ZEROS); (len / ZEROS.len() as u64) as usize];
+    parts.push(IoSlice::new(&ZEROS[..(len % ZEROS.len() as u64) as usize]));
+    file.write_at(&parts, offset)
 }
 
 #[cfg(test)]

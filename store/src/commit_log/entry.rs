@@ -147,7 +147,7 @@ pub struct CommitLogConfig {
     pub ring_bytes: usize,
     /// Maximum write batch, bytes; at most (and by default) 16 MiB, at least the frame limit.
     pub write_batch_bytes: usize,
-    /// Maximum bytes zeroed ahead of a busy writer; 0 disables it. Default 64 MiB.
+    /// Maximum bytes zeroed ahead of a busy writer; 0 disables it. Default 4 MiB.
     pub zero_ahead_bytes: u64,
     /// Segments held open; others are opened when they are read. Default 256.
     pub open_segments: usize,
@@ -175,7 +175,7 @@ impl Default for CommitLogConfig {
             frame_limit: 8 << 20,
             ring_bytes: 16 << 20,
             write_batch_bytes: 16 << 20,
-            zero_ahead_bytes: 64 << 20,
+            zero_ahead_bytes: 4 << 20,
             open_segments: 256,
             chain_start: 0,
         }
