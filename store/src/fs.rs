@@ -6,6 +6,8 @@
 
 #[cfg(any(test, feature = "testkit"))]
 mod crashing;
+#[cfg(target_os = "linux")]
+mod mapped;
 mod os;
 #[cfg(any(test, feature = "testkit"))]
 mod recording;
@@ -82,6 +84,13 @@ pub trait HeldLock: Send + Sync + Debug {}
 pub trait FileSystem: Send + Sync + Debug {
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>>;
+
+    /// Maps a file that is never written again, for reading. The map needs no file descriptor. Returns `None` if mapping
+    /// is not possible, in which case the caller opens the file.
+    fn map(&self, path: &Path) -> Option<Arc<dyn File>> {
+        let _ = path;
+        None
+    }
 
     /// Creates a directory and its missing ancestors. They are durable after `sync_dir` on each parent.
     fn create_dir_all(&self, path: &Path) -> Result<()>;

@@ -16,9 +16,9 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::StoreError;
 use crate::commit_log::FRAME_HEADER_LEN;
 use crate::error::Result;
+use crate::{StoreError, checksum};
 
 /// Bytes of an item's header.
 pub const ITEM_HEADER_LEN: usize = 16;
@@ -48,22 +48,11 @@ impl EncodedItem {
     #[must_use]
     pub fn new(kind: u8, flags: u8, version: u16, parts: &[&[u8]]) -> Self {
         let body_len: usize = parts.iter().map(|p| p.len()).sum();
-        let len = u32::try_from(body_len).expect("an item is bounded by the frame limit, far below 4 GiB");
-        let total = padded(ITEM_HEADER_LEN + body_len);
-        let mut out = BytesMut::with_capacity(total);
-        out.put_u32_le(len);
-        out.put_u32_le(0);
-        out.put_u32_le(0);
-        out.put_u8(kind);
-        out.put_u8(flags);
-        out.put_u16_le(version);
+        let mut item = ItemBuilder::new(kind, flags, version, body_len);
         for part in parts {
-            out.put_slice(part);
+            item.body().extend_from_slice(part);
         }
-        let crc = item_crc(&out, body_len);
-        out[4..8].copy_from_slice(&crc.to_le_bytes());
-        out.put_bytes(0, total - ITEM_HEADER_LEN - body_len);
-        Self { bytes: out.freeze(), body_len }
+        item.finish()
     }
 
     /// Returns the bytes in a frame: header, body and padding.
@@ -100,6 +89,42 @@ impl EncodedItem {
     #[must_use]
     pub fn body(&self) -> Bytes {
         self.bytes.slice(ITEM_HEADER_LEN..ITEM_HEADER_LEN + self.body_len)
+    }
+}
+
+/// Builds an item whose body is encoded in place, which saves a copy.
+#[derive(Debug)]
+pub struct ItemBuilder(Vec<u8>);
+
+impl ItemBuilder {
+    /// Starts an item with room for a body of `capacity` bytes.
+    #[must_use]
+    pub fn new(kind: u8, flags: u8, version: u16, capacity: usize) -> Self {
+        let mut bytes = Vec::with_capacity(padded(ITEM_HEADER_LEN + capacity));
+        bytes.put_bytes(0, 12);
+        bytes.extend_from_slice(&[kind, flags]);
+        bytes.put_u16_le(version);
+        Self(bytes)
+    }
+
+    /// Returns the buffer to append the body to. It begins with the header.
+    pub fn body(&mut self) -> &mut Vec<u8> {
+        &mut self.0
+    }
+
+    /// Completes the header and the padding.
+    ///
+    /// # Panics
+    /// As [`EncodedItem::new`].
+    #[must_use]
+    pub fn finish(self) -> EncodedItem {
+        let (body_len, mut bytes) = (self.0.len() - ITEM_HEADER_LEN, self.0);
+        let len = u32::try_from(body_len).expect("an item is bounded by the frame limit, far below 4 GiB");
+        bytes[..4].copy_from_slice(&len.to_le_bytes());
+        let crc = item_crc(&bytes, body_len);
+        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+        bytes.resize(padded(bytes.len()), 0);
+        EncodedItem { bytes: bytes.into(), body_len }
     }
 }
 
@@ -140,13 +165,19 @@ impl ItemHeader {
 /// Computes the CRC of the item at the start of `bytes`.
 pub(crate) fn item_crc(bytes: &[u8], body_len: usize) -> u32 {
     let crc = crc32c::crc32c(&bytes[0..4]);
-    crc32c::crc32c_append(crc, &bytes[12..ITEM_HEADER_LEN + body_len])
+    checksum::crc32c_append(crc, &bytes[12..ITEM_HEADER_LEN + body_len])
 }
 
 /// Iterates over the items of a frame's body, verifying each CRC and position.
 #[must_use]
 pub fn items(frame_body: &Bytes) -> ItemIter {
-    ItemIter { body: frame_body.clone(), at: 0 }
+    ItemIter { body: frame_body.clone(), at: 0, verify: true }
+}
+
+/// Like [`items`], but skips the items' CRCs, for a frame that was applied and whose own CRC is verified.
+#[must_use]
+pub fn applied_items(frame_body: &Bytes) -> ItemIter {
+    ItemIter { verify: false, ..items(frame_body) }
 }
 
 /// See [`items`]. Ends after the first error.
@@ -154,6 +185,7 @@ pub fn items(frame_body: &Bytes) -> ItemIter {
 pub struct ItemIter {
     body: Bytes,
     at: usize,
+    verify: bool,
 }
 
 impl ItemIter {
@@ -176,7 +208,7 @@ impl ItemIter {
                 self.fail(format!("an item body of at most {available} bytes"), format!("{body_len}"))
             );
         }
-        let crc = item_crc(rest, body_len);
+        let crc = if self.verify { item_crc(rest, body_len) } else { header.crc };
         if crc != header.crc {
             return Err(self.fail(format!("item crc {:08x}", header.crc), format!("{crc:08x}")));
         }
@@ -229,6 +261,12 @@ impl BodyBuilder {
         Self::default()
     }
 
+    /// Creates a builder with room for `bytes` of items.
+    #[must_use]
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self { bytes: BytesMut::with_capacity(bytes), count: 0 }
+    }
+
     /// Appends an item.
     pub fn push(&mut self, item: &EncodedItem) {
         let start = self.bytes.len();
@@ -262,7 +300,7 @@ impl BodyBuilder {
     #[must_use]
     pub fn finish(self) -> FrameBody {
         let body = self.bytes.freeze();
-        FrameBody { crc: crc32c::crc32c(&body), body, count: self.count }
+        FrameBody { crc: checksum::crc32c(&body), body, count: self.count }
     }
 }
 

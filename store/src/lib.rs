@@ -4,6 +4,7 @@
 //! and tokio. The API is synchronous; methods that block on I/O document it.
 
 mod checkpoint;
+pub mod checksum;
 pub mod commit_log;
 mod compat;
 pub mod consume_queue;

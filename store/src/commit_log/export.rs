@@ -11,6 +11,7 @@ use super::handle::CommitLog;
 use super::outline::SegmentOutline;
 use super::read::{corruption, not_a_frame};
 use super::scan::Scanner;
+use crate::checksum;
 use crate::error::Result;
 use crate::fs::OpenMode;
 use crate::seeded::{self, Bug};
@@ -183,7 +184,7 @@ pub(super) fn summarize(
             return Err(corruption(segment, at, format!("a frame up to {}", header.end()), "fewer bytes"));
         };
         let body = &frame[super::FRAME_HEADER_LEN..][..header.body_len as usize];
-        let crc = crc32c::crc32c(body);
+        let crc = checksum::crc32c(body);
         if crc != header.body_crc && !seeded::has(Bug::ChecksumNotVerified) {
             let expected = format!("body_crc {:08x}", header.body_crc);
             return Err(corruption(segment, at, expected, format!("{crc:08x}")));
@@ -196,7 +197,7 @@ pub(super) fn summarize(
             let outline = SegmentOutline { base, first, last: first, end: at, prev_crc, chain: 0 };
             SegmentSummary { outline, digest: 0 }
         });
-        *digest = crc32c::crc32c_append(*digest, &pending);
+        *digest = checksum::crc32c_append(*digest, &pending);
         at = header.end();
         (outline.last, outline.chain, outline.end) = (header.id, header.head_crc, at);
     }

@@ -10,6 +10,7 @@ use super::WRITE_BATCH_MAX;
 use super::entry::PlacedEntry;
 use super::frame::{BatchMark, BatchNumber, FRAME_HEADER_LEN, FrameHeader, clear_batch, set_batch};
 use super::outline::SegmentOutline;
+use crate::checksum;
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode};
 use crate::{EntryId, LogOffset, StoreError};
@@ -80,7 +81,7 @@ pub(super) fn decode_frames(
         }
         let body_end = FRAME_HEADER_LEN + header.body_len as usize;
         let body = bytes.slice(at + FRAME_HEADER_LEN..at + body_end);
-        let crc = crc32c::crc32c(&body);
+        let crc = checksum::crc32c(&body);
         if crc != header.body_crc {
             return invalid(format!("body_crc {:08x}", header.body_crc), format!("{crc:08x}"));
         }
@@ -143,7 +144,7 @@ impl SegmentWriter {
             let intact = header.prev_crc == self.chain
                 && header.batch.is_some()
                 && header.end() <= LogOffset(scanner.file_end.0)
-                && body.is_some_and(|body| crc32c::crc32c(&body) == header.body_crc);
+                && body.is_some_and(|body| checksum::crc32c(&body) == header.body_crc);
             if !intact {
                 break;
             }

@@ -44,6 +44,7 @@ pub use frames::{FrameRun, SegmentSummary, SegmentWriter, check_frames};
 pub use handle::CommitLog;
 pub(crate) use handle::Shared;
 pub use outline::{FrameTimes, SegmentOutline};
+pub use read::ReadHint;
 pub(crate) use recover::inspect;
 pub(crate) use scan::next_frame;
 pub use watermark::FlushedWatermark;

@@ -6,6 +6,7 @@ use super::entry::{ItemRead, PlacedEntry};
 use super::frame::{FRAME_HEADER_LEN, FrameHeader, NotAFrame};
 use super::handle::CommitLog;
 use super::scan::Scanner;
+use crate::checksum;
 use crate::error::Result;
 use crate::item::{ITEM_HEADER_LEN, ItemHeader, item_crc, padded};
 use crate::log_index::{MARK_BYTES, Span};
@@ -15,6 +16,20 @@ use crate::{LogIndex, LogOffset, StoreError};
 
 /// Body bytes read along with an item's header. Longer items need a second read.
 const ITEM_READ_AHEAD: usize = 4 << 10;
+const HINTED_READ_AHEAD_MAX: usize = 64 << 10;
+
+/// What the previous read of a series suggests about the next: an item of similar size, often in the same frame.
+#[derive(Debug)]
+pub struct ReadHint {
+    body_len: usize,
+    frame: Option<FrameHeader>,
+}
+
+impl Default for ReadHint {
+    fn default() -> Self {
+        Self { body_len: ITEM_READ_AHEAD, frame: None }
+    }
+}
 
 impl CommitLog {
     /// Reads contiguous entries in `[from, to_exclusive)` up to `max_bytes`, but at least one. Short reads
@@ -108,12 +123,20 @@ impl CommitLog {
             let what = "offset of an item below the log's first frame";
             return Err(StoreError::limit(what, body_offset.0, start.0));
         }
-        let read = self.segment_of(at).and_then(|segment| self.read_item_at(&segment, at));
+        let read =
+            self.segment_of(at).and_then(|segment| self.read_item_at(&segment, at, &mut ReadHint::default()));
         self.classify_read(at, epoch, read)
     }
 
-    pub(super) fn read_item_at(&self, segment: &Segment, at: LogOffset) -> Result<ItemRead> {
-        let (header, bytes) = read_item_bytes(segment, at, u64::from(self.shared().config.frame_limit))?;
+    pub(super) fn read_item_at(
+        &self,
+        segment: &Segment,
+        at: LogOffset,
+        hint: &mut ReadHint,
+    ) -> Result<ItemRead> {
+        let (header, bytes) =
+            read_item_bytes(segment, at, hint.body_len, u64::from(self.shared().config.frame_limit))?;
+        hint.body_len = (header.len as usize * 9 / 8).min(HINTED_READ_AHEAD_MAX);
         let position = u64::from(header.position);
         if position < FRAME_HEADER_LEN as u64 || position > at.0 - segment.base.0 {
             let expected = "an item position inside of the segment";
@@ -123,19 +146,28 @@ impl CommitLog {
         if self.corrupt_ranges().iter().any(|range| range.offset <= frame_at && frame_at < range.end()) {
             return Err(corruption(segment, at, "an item of an intact frame", "a frame recorded as corrupt"));
         }
-        let frame = header_in(segment, frame_at)?;
+        let frame = match &mut hint.frame {
+            Some(frame) if frame.offset == frame_at => frame,
+            other => other.insert(header_in(segment, frame_at)?),
+        };
         let frame_len = u64::from(frame.body_len) + FRAME_HEADER_LEN as u64;
         if position + padded(ITEM_HEADER_LEN + header.len as usize) as u64 > frame_len {
             let expected = format!("an item inside of the frame at {}", frame.offset);
             return Err(corruption(segment, at, expected, format!("{} bytes at {position}", header.len)));
         }
-        Ok(item_read(header, bytes, &frame))
+        Ok(item_read(header, bytes, frame))
     }
 
     /// Like [`Self::read_item`], but never blocks. Returns `None` unless the item is intact in the ring or
     /// page cache.
     #[must_use]
     pub fn read_item_hot(&self, body_offset: LogOffset) -> Option<ItemRead> {
+        self.read_next_item_hot(body_offset, &mut ReadHint::default())
+    }
+
+    /// Like [`Self::read_item_hot`], for a series of reads that share `hint`.
+    #[must_use]
+    pub fn read_next_item_hot(&self, body_offset: LogOffset, hint: &mut ReadHint) -> Option<ItemRead> {
         if let Some(item) = self.item_in_ring(body_offset) {
             return item.ok();
         }
@@ -144,7 +176,7 @@ impl CommitLog {
             return None;
         }
         let segment = self.segment_of(at).ok()?.cached();
-        self.read_item_at(&segment, at).ok()
+        self.read_item_at(&segment, at, hint).ok()
     }
 
     fn item_in_ring(&self, body_offset: LogOffset) -> Option<Result<ItemRead>> {
@@ -228,7 +260,7 @@ fn frames_in(
             return Err(corruption(segment, offset, expected, format!("{left} bytes")));
         }
         let body = bytes.slice(body_at..body_end);
-        let crc = crc32c::crc32c(&body);
+        let crc = checksum::crc32c(&body);
         if crc != header.body_crc && !seeded::has(Bug::ChecksumNotVerified) {
             let expected = format!("body_crc {:08x}", header.body_crc);
             return Err(corruption(segment, offset, expected, format!("{crc:08x}")));
@@ -246,8 +278,13 @@ fn header_in(segment: &Segment, offset: LogOffset) -> Result<FrameHeader> {
 }
 
 /// Reads the item at `at` and verifies its CRC. The returned bytes include the header.
-fn read_item_bytes(segment: &Segment, at: LogOffset, limit: u64) -> Result<(ItemHeader, Bytes)> {
-    let mut bytes = vec![0; ITEM_HEADER_LEN + ITEM_READ_AHEAD];
+fn read_item_bytes(
+    segment: &Segment,
+    at: LogOffset,
+    read_ahead: usize,
+    limit: u64,
+) -> Result<(ItemHeader, Bytes)> {
+    let mut bytes = vec![0; ITEM_HEADER_LEN + read_ahead];
     let mut read = segment.read_at(&mut bytes, at)?;
     let Some(header) = bytes[..read].first_chunk().map(ItemHeader::decode) else {
         return Err(corruption(segment, at, "an item header of 16 bytes", format!("{read} bytes")));

@@ -28,6 +28,7 @@ use super::ring::Ring;
 use super::scan::Scanner;
 use super::sealed::Sealed;
 use super::tail::{Base, Tail};
+use crate::checksum;
 use crate::error::Result;
 use crate::flush::truncate_files;
 use crate::fs::create_dir_durably;
@@ -315,7 +316,7 @@ impl<'a> Recovery<'a> {
                     return Ok(ScanEnd { read_error, ..stop });
                 }
                 Some(Some(body)) => {
-                    let crc = crc32c::crc32c(&body);
+                    let crc = checksum::crc32c(&body);
                     if crc != header.body_crc {
                         let expected = format!("body_crc {:08x}", header.body_crc);
                         return Ok(self.stop(&header, expected, format!("{crc:08x}")));

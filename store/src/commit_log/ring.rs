@@ -76,6 +76,12 @@ impl Ring {
         found
     }
 
+    /// Returns the entries that start in `from..to`, or none unless one starts at `from`.
+    pub(super) fn starting_in(&self, from: LogOffset, to: LogOffset) -> Vec<PlacedEntry> {
+        let Ok(first) = self.entries.binary_search_by_key(&from, |e| e.offset) else { return Vec::new() };
+        self.entries.range(first..).take_while(|e| e.offset < to).cloned().collect()
+    }
+
     /// Returns the entry whose body contains `offset`.
     pub(super) fn containing(&self, offset: LogOffset) -> Option<&PlacedEntry> {
         let at = self.entries.partition_point(|e| e.offset <= offset).checked_sub(1)?;

@@ -4,6 +4,7 @@ use super::entry::{ItemRead, PlacedEntry};
 use super::frame::{FRAME_HEADER_LEN, FrameHeader};
 use super::frames::check_frames;
 use super::handle::CommitLog;
+use super::read::ReadHint;
 use crate::error::Result;
 use crate::item::ITEM_HEADER_LEN;
 use crate::{LogOffset, StoreError};
@@ -40,6 +41,20 @@ impl CommitLog {
         Ok(at)
     }
 
+    /// Like [`Self::visit_frames`], but takes the frames from memory if the first one is still there.
+    pub(crate) fn visit_recent_frames(
+        &self,
+        from: LogOffset,
+        to: LogOffset,
+        visit: &mut dyn FnMut(&PlacedEntry) -> Result<()>,
+    ) -> Result<LogOffset> {
+        let end = to.min(self.flushed_end());
+        let frames = self.shared().tail.lock().ring.starting_in(from, end);
+        let Some(last) = frames.last() else { return self.visit_frames(from, to, visit) };
+        frames.iter().try_for_each(visit)?;
+        Ok(LogOffset(last.offset.0 + last.entry.frame_len()))
+    }
+
     /// Returns the chain value of the frame at `offset`. The offset may be wrong, so a failure is not
     /// recorded as corruption.
     pub fn chain_at(&self, offset: LogOffset) -> Result<u32> {
@@ -58,7 +73,10 @@ impl CommitLog {
         }
         let (at, epoch) =
             (LogOffset(body_offset.0 - ITEM_HEADER_LEN as u64), self.shared().tail.lock().epoch);
-        match self.segment_of(at).and_then(|segment| self.read_item_at(&segment, at)) {
+        match self
+            .segment_of(at)
+            .and_then(|segment| self.read_item_at(&segment, at, &mut ReadHint::default()))
+        {
             Err(StoreError::Corrupt { .. }) => Ok(None),
             // Unlike a wrong offset, a read error is a disk fault.
             unreadable => self.classify_read(at, epoch, unreadable.map(Some)),

@@ -129,6 +129,11 @@ impl FileSystem for OsFileSystem {
         Ok(Arc::new(OsFile { file, path: path.to_path_buf() }))
     }
 
+    #[cfg(target_os = "linux")]
+    fn map(&self, path: &Path) -> Option<Arc<dyn File>> {
+        Some(Arc::new(super::mapped::MappedFile::new(&fs::File::open(path).ok()?, path)?))
+    }
+
     fn create_dir_all(&self, path: &Path) -> Result<()> {
         fs::create_dir_all(path).map_err(|e| StoreError::io("mkdir", path, e))
     }

@@ -18,13 +18,13 @@ use std::collections::BinaryHeap;
 use std::io::IoSlice;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Buf;
 
 use super::IndexEntry;
 use crate::fs::{File, FileSystem, OpenMode};
-use crate::{LogOffset, StoreError};
+use crate::{LogOffset, StoreError, checksum};
 
 const MAGIC: &[u8; 4] = b"MQIX";
 const VERSION: u16 = 1;
@@ -51,7 +51,7 @@ pub(super) struct Header {
 
 fn block_crc(segment: LogOffset, number: u64, bytes: &[u8]) -> u32 {
     let crc = crc32c::crc32c(&segment.0.to_le_bytes());
-    crc32c::crc32c_append(crc32c::crc32c_append(crc, &number.to_le_bytes()), bytes)
+    checksum::crc32c_append(crc32c::crc32c_append(crc, &number.to_le_bytes()), bytes)
 }
 
 fn seal(segment: LogOffset, number: u64, block: &mut [u8]) {
@@ -92,6 +92,8 @@ impl Header {
 pub(super) struct IndexFile {
     pub path: PathBuf,
     pub header: Header,
+    /// Created by the first lookup, and shared by all clones.
+    map: Arc<OnceLock<Option<Arc<dyn File>>>>,
 }
 
 impl IndexFile {
@@ -108,7 +110,7 @@ impl IndexFile {
         if len != header.len() {
             return Err(corrupted(format!("{len} bytes for {} entries", header.entries)));
         }
-        Ok(Self { path: path.to_path_buf(), header })
+        Ok(Self { path: path.to_path_buf(), header, map: Arc::default() })
     }
 
     pub fn open(&self, fs: &dyn FileSystem) -> Result<Reader, StoreError> {
@@ -126,7 +128,10 @@ impl IndexFile {
         if self.header.first > *seconds.end() || self.header.last < *seconds.start() {
             return Ok(Vec::new());
         }
-        let mut reader = self.open(fs)?;
+        let mut reader = match self.map.get_or_init(|| fs.map(&self.path)) {
+            Some(map) => Reader { file: Arc::clone(map), header: self.header, block: None },
+            None => self.open(fs)?,
+        };
         let (mut low, mut high) = (0, self.header.entries);
         while low < high {
             let middle = low + (high - low) / 2;
@@ -230,7 +235,7 @@ pub(super) fn write(
     file.sync_all()?;
     fs.rename(&tmp, path)?;
     fs.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
-    Ok(IndexFile { path: path.to_path_buf(), header })
+    Ok(IndexFile { path: path.to_path_buf(), header, map: Arc::default() })
 }
 
 /// Pads and checksums the last block of `bytes`, which start at file offset `at`.

@@ -14,6 +14,8 @@ use crate::{LogOffset, StoreError};
 const STEP: u64 = 8 << 20;
 /// Poll interval while waiting for flushed entries to become readable.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Pause after catching up, so that a busy log is indexed in batches. A lookup ends it.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 const RUN: &str = ".run";
 const TMP: &str = ".tmp";
 
@@ -139,7 +141,7 @@ fn run_path(shared: &Shared, segment: LogOffset, from: LogOffset) -> PathBuf {
 
 /// Waits for the next action. The oldest incomplete segment is indexed first.
 fn next(shared: &Shared) -> Next {
-    let mut progress = shared.progress.lock();
+    let (mut progress, mut may_pause) = (shared.progress.lock(), true);
     loop {
         if progress.closed {
             return Next::Stop;
@@ -158,8 +160,12 @@ fn next(shared: &Shared) -> Next {
         if progress.covered < applied {
             progress.covered = applied;
             shared.changed.notify_all();
+        } else if std::mem::take(&mut may_pause) {
+            shared.changed.wait_for(&mut progress, BATCH_DELAY);
         } else {
+            progress.idle = true;
             shared.changed.wait(&mut progress);
+            progress.idle = false;
         }
     }
 }
@@ -210,7 +216,7 @@ fn step(shared: &Shared, base: LogOffset, applied: LogOffset) -> Result<(), Stor
     let end = LogOffset(base.0 + shared.segment_size);
     let to = applied.min(end).min(LogOffset(from.0 + STEP));
     let (mut found, mut tail) = (Vec::new(), None);
-    let reached = shared.log.visit_frames(from, to, &mut |frame| {
+    let reached = shared.log.visit_recent_frames(from, to, &mut |frame| {
         tail = Some((frame.offset, frame.head_crc));
         shared.keys.keys(frame, &mut found)
     })?;

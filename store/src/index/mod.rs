@@ -100,6 +100,8 @@ pub(crate) struct Progress {
     /// Segments below are not indexed.
     pub floor: LogOffset,
     pub closed: bool,
+    /// Whether the thread waits for new entries without a timeout.
+    pub idle: bool,
     /// The error currently stalling the index.
     pub failed: Option<StoreError>,
 }
@@ -153,7 +155,9 @@ impl Index {
         let mut progress = self.shared.progress.lock();
         if applied > progress.applied {
             progress.applied = applied;
-            self.shared.changed.notify_all();
+            if progress.idle {
+                self.shared.changed.notify_all();
+            }
         }
     }
 
@@ -231,6 +235,9 @@ impl Index {
     /// Waits until the index covers `applied`, and returns the sources to search.
     fn sources(&self, applied: LogOffset, deadline: Instant) -> Result<Vec<Source>, StoreError> {
         let mut progress = self.shared.progress.lock();
+        if progress.covered < applied {
+            self.shared.changed.notify_all();
+        }
         loop {
             if progress.covered >= applied && !progress.closed {
                 return Ok(self.shared.segments.lock().sources());
