@@ -31,6 +31,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Streams that a peer may reset before they are accepted. Every request that times out while this process is
 /// paused leaves one, and exceeding the limit closes the connection.
 const PENDING_RESETS_MAX: usize = 4_096;
+/// Largest HTTP/2 frame. The default of 16 KiB splits a batch of messages into many writes.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// The kind of port that a connection arrived on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -337,6 +339,7 @@ impl<H: Handler> Server<H> {
             .keep_alive_interval(self.limits.ping_interval)
             .keep_alive_timeout(self.limits.ping_timeout)
             .initial_stream_window_size(1 << 20)
+            .max_frame_size(FRAME_BYTES_MAX)
             .initial_connection_window_size(self.limits.window_bytes)
             .max_concurrent_streams(self.limits.streams)
             .max_pending_accept_reset_streams(PENDING_RESETS_MAX)

@@ -181,7 +181,7 @@ pub struct Limits {
     pub append_window: usize,
     /// Bytes of unacknowledged append requests per follower, unless one request alone is longer. Default 8 MiB.
     pub follower_bytes: u64,
-    /// Bytes of the newest entries kept in memory. Default 16 MiB.
+    /// Bytes of the newest entries kept in memory. Default 8 MiB.
     pub ring_bytes: usize,
     /// Segments of the log that are held open; others are opened when they are read. Default 256.
     pub open_segments: usize,
@@ -208,7 +208,7 @@ impl Default for Limits {
             read_bytes: 1 << 20,
             append_window: 4,
             follower_bytes: 8 << 20,
-            ring_bytes: 16 << 20,
+            ring_bytes: 8 << 20,
             open_segments: 256,
             write_batch_bytes: 4 << 20,
             snapshot_bytes_per_second: 64 << 20,

@@ -1,8 +1,9 @@
 //! Batches proposals into frames; one task per group.
 //!
-//! With fewer than two frames in flight, queued requests are proposed immediately. Otherwise they accumulate
-//! until the batch is full or a frame completes. An idle group thus responds after one round trip and a busy
-//! one writes large frames, without a linger timer. Once the in-flight byte limit is reached, full batches
+//! With no frame in flight, queued requests are proposed immediately. Otherwise they accumulate until the batch is
+//! full or the frame completes. An idle group thus responds after one round trip, and a busy one writes few, large
+//! frames: a frame costs far more CPU time than a message. If a commit is slow, a second frame follows without
+//! waiting for it. Once the in-flight byte limit is reached, full batches
 //! wait too, because queued requests can still be rejected. A frame is proposed only in the term that its
 //! requests were made for.
 
@@ -77,14 +78,20 @@ impl InFlightFrames {
     }
 }
 
-/// Number of in-flight frames from which requests accumulate.
+/// Number of in-flight frames from which only full batches are proposed.
 const PIPELINE_DEPTH: usize = 2;
+/// How long a partial batch waits for the frame before it.
+const PIPELINE_AFTER: Duration = Duration::from_millis(1);
+/// Smaller requests do not wake the proposer while it waits for a frame.
+pub(crate) const LARGE_REQUEST_BYTES: usize = 32 << 10;
 
 pub(crate) struct Proposer {
     pub raft: Raft,
     pub clock: GroupClock,
     pub limits: Limits,
     pub uncommitted: Arc<Uncommitted>,
+    /// Notified when a request of [`LARGE_REQUEST_BYTES`] is queued, which may fill the batch.
+    pub large_request: Arc<Notify>,
     /// The quorum counts as lost if it has not responded within this time.
     pub lease: Duration,
     /// Largest body of a frame.
@@ -119,7 +126,9 @@ impl Proposer {
         in_flight: &InFlightFrames,
     ) {
         let max_delay = tokio::time::sleep(self.max_delay);
-        tokio::pin!(max_delay);
+        let pipeline_after = tokio::time::sleep(PIPELINE_AFTER);
+        tokio::pin!(max_delay, pipeline_after);
+        let mut depth = 1;
         loop {
             while !queue.is_full(&self.limits) {
                 match requests.try_recv() {
@@ -127,14 +136,12 @@ impl Proposer {
                     Err(_) => break,
                 }
             }
-            if self.should_flush(queue, in_flight) {
+            if self.should_flush(queue, in_flight, depth) {
                 return;
             }
             tokio::select! {
-                request = requests.recv(), if !queue.is_full(&self.limits) => match request {
-                    Some(request) => queue.push(request),
-                    None => return,
-                },
+                () = self.large_request.notified() => {}
+                () = &mut pipeline_after, if depth < PIPELINE_DEPTH => depth = PIPELINE_DEPTH,
                 () = in_flight.completed.notified() => {}
                 // Keep waiting for slow disks. Without a quorum, let Raft reject the batch.
                 () = &mut max_delay => if in_flight.has_capacity(&self.uncommitted) || !has_quorum(&self.raft, self.lease) {
@@ -146,16 +153,15 @@ impl Proposer {
         }
     }
 
-    fn should_flush(&self, queue: &BatchQueue, in_flight: &InFlightFrames) -> bool {
+    fn should_flush(&self, queue: &BatchQueue, in_flight: &InFlightFrames, depth: usize) -> bool {
         let frames = in_flight.frames.load(Ordering::Acquire);
         frames == 0
-            || (frames < PIPELINE_DEPTH || queue.is_full(&self.limits))
-                && in_flight.has_capacity(&self.uncommitted)
+            || (frames < depth || queue.is_full(&self.limits)) && in_flight.has_capacity(&self.uncommitted)
     }
 
     async fn propose(&self, batch: Vec<ProposalRequest>, in_flight: &Arc<InFlightFrames>) {
         let Some(term) = batch.first().map(|request| request.term) else { return };
-        let mut builder = BodyBuilder::new();
+        let mut builder = BodyBuilder::with_capacity(batch.iter().map(|request| request.bytes).sum());
         let mut waiters = Vec::with_capacity(batch.len());
         for request in batch {
             let ProposalRequest { term: _, items, bytes: _, admitted, response, claim: _ } = request;

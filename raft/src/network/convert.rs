@@ -94,7 +94,7 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, Malformed> {
         .find(|known| *known as u32 == kind)
         .ok_or_else(|| Malformed(format!("entry {id}: kind {kind}")))?;
     let flags = u8::try_from(flags).map_err(|_| Malformed(format!("entry {id}: flags {flags}")))?;
-    let found = crc32c::crc32c(&body);
+    let found = mq_store::checksum::crc32c(&body);
     if found != body_crc {
         return Err(Malformed(format!("entry {id}: body has crc {found:08x}, expected {body_crc:08x}")));
     }

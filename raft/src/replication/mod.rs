@@ -1,6 +1,7 @@
 //! The client for one member: openraft's network interface, plus identity checks, clocks and flow control.
 #![expect(clippy::result_large_err, reason = "the error type is openraft's")]
 
+mod commit_pacing;
 mod in_flight;
 mod revocable;
 
@@ -20,6 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
+use self::commit_pacing::pace_commits;
 use self::in_flight::InFlight;
 use self::revocable::revocable;
 use crate::config::NodeId;
@@ -261,7 +263,8 @@ impl MemberClient {
         if self.endpoint.is_closed() {
             return Err(unreachable("this node left the network of the group"));
         }
-        let input = futures::stream::iter([first]).chain(input);
+        let input =
+            Box::pin(pace_commits(futures::stream::iter([first]).chain(input), commit_pacing::INTERVAL));
         let stall = self.endpoint.append_stall;
         let mut append = self.peer()?.append();
         let window = Arc::new(Semaphore::new(self.endpoint.append_window));

@@ -24,10 +24,14 @@ use crate::network::faults::Faults;
 use crate::network::peers::Peers;
 use crate::network::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
 
-const WORKERS: usize = 2;
 /// A group of nine members with three connections per peer needs 24. Further connections wait.
 const CONNECTIONS_MAX: usize = 256;
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the number of Raft threads. With few cores, waking a second one costs more than it takes over.
+fn workers() -> usize {
+    if std::thread::available_parallelism().is_ok_and(|cores| cores.get() >= 4) { 2 } else { 1 }
+}
 
 /// Groups of this process by name.
 pub(crate) type Groups = RwLock<BTreeMap<String, Arc<Endpoint>>>;
@@ -78,7 +82,7 @@ impl Transport {
         listener.set_nonblocking(true).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(WORKERS)
+            .worker_threads(workers())
             .thread_name("raft")
             .enable_all()
             .build()
