@@ -232,7 +232,8 @@ pub struct Limits {
     pub properties_bytes_max: u32,
     /// Maximum number of user properties per message. Default 128; range 1 to 1,024.
     pub properties_count_max: u32,
-    /// Maximum number of messages in a receive response. Default 32; range 1 to 32.
+    /// Maximum number of messages in a receive response. Push consumers and remoting clients get at most 32. Default 256;
+    /// range 1 to 1,024.
     pub receive_batch_max: u32,
     /// Maximum long-polling time of a receive, in milliseconds. Default 20,000; range 100 to 60,000.
     pub poll_ms_max: u64,
@@ -294,13 +295,20 @@ pub struct Limits {
     pub transaction_age_ms_max: u64,
 }
 
+impl Limits {
+    /// Returns the batch size for clients that do not choose one.
+    pub(crate) fn default_receive_batch(&self) -> u32 {
+        self.receive_batch_max.min(32)
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
             body_bytes_max: 4 << 20,
             properties_bytes_max: 16 << 10,
             properties_count_max: 128,
-            receive_batch_max: 32,
+            receive_batch_max: 256,
             poll_ms_max: 20_000,
             invisible_ms_min: 10_000,
             invisible_ms_max: 12 * 3_600_000,

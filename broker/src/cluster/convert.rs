@@ -33,6 +33,15 @@ pub(crate) fn signed(value: u64) -> i64 {
 }
 
 pub(crate) fn encode_delivery(topic: &Resource, delivery: Delivery) -> Result<v2::Message, BrokerError> {
+    encode_delivery_with(topic, delivery, true)
+}
+
+/// Like [`encode_delivery`], but the body digest is optional.
+pub(crate) fn encode_delivery_with(
+    topic: &Resource,
+    delivery: Delivery,
+    digest: bool,
+) -> Result<v2::Message, BrokerError> {
     let popped = !delivery.receipt_handle.is_empty();
     let fields = convert::Delivery {
         topic: encode_resource(topic.clone()),
@@ -44,7 +53,8 @@ pub(crate) fn encode_delivery(topic: &Resource, delivery: Delivery) -> Result<v2
         attempt: delivery.attempt,
         overlay: delivery.overlay,
     };
-    let mut message = convert::deliver(&delivery.record, fields).map_err(malformed)?;
+    let deliver = if digest { convert::deliver } else { convert::deliver_without_digest };
+    let mut message = deliver(&delivery.record, fields).map_err(malformed)?;
     if let Some(system) = message.system_properties.as_mut().filter(|_| !popped) {
         (system.receipt_handle, system.invisible_duration) = (None, None);
     }

@@ -106,7 +106,8 @@ impl Forwarder {
             } else if !current.me && cx.forwarding != Forwarding::Allowed {
                 return Err(attempts.redirect(&current));
             } else if let Some(leader) = current.leader.as_ref().filter(|_| !current.me) {
-                self.send_to_leader(cx, leader, &leadership, request).await
+                // Boxed to keep the futures of locally executed requests small.
+                Box::pin(self.send_to_leader(cx, leader, &leadership, request)).await
             } else {
                 Err(BrokerError::NotLeader { leader: None }.into())
             };
@@ -144,7 +145,6 @@ impl Forwarder {
         let unknown = |reason| Err(BrokerError::Unknown { reason }.into());
         let not_sent = || Err(BrokerError::NotLeader { leader: Some(leader.clone()) }.into());
         let Ok(peer) = self.peer(Some(cx), &leader.api_address) else { return not_sent() };
-        // Boxed to keep the futures of locally executed requests small.
         let mut response = Box::pin(request.send(peer));
         let result = tokio::select! {
             biased;

@@ -206,7 +206,7 @@ impl BrokerGroup {
         if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);
         }
-        self.read_barrier(lookup.deadline).await?;
+        Box::pin(self.read_barrier(lookup.deadline)).await?;
         if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
             return Ok(topic);
         }
@@ -218,7 +218,7 @@ impl BrokerGroup {
                 queues: Some(queues),
                 ..TopicCommand::default()
             };
-            self.put_topic(&command, lookup.term, lookup.deadline).await?;
+            Box::pin(self.put_topic(&command, lookup.term, lookup.deadline)).await?;
         }
         let topic = view.topic(lookup.namespace, lookup.name);
         topic.ok_or_else(|| BrokerError::UnknownTopic { topic: lookup.name.to_owned() })

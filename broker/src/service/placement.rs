@@ -155,7 +155,7 @@ impl ClusterView {
         let mut placement = &topic.placement;
         let derived;
         if placement.is_empty() {
-            derived = self.derive_placement(group, topic, &request.topic, term, deadline).await?;
+            derived = Box::pin(self.derive_placement(group, topic, &request.topic, term, deadline)).await?;
             placement = &derived;
         }
         for key in request.messages.iter().filter_map(message_group) {

@@ -230,9 +230,7 @@ impl BrokerService {
         let consumer = &broker.open()?.consumer;
         let _admission = consumer.admit(subscription(group, topic), Mode::Pop)?;
         let deliveries = consumer.receive(receive).await?;
-        for delivery in &deliveries {
-            self.metrics.delivered(&broker.name, &known, &group.name, delivery);
-        }
+        self.metrics.delivered(&broker.name, &known, &group.name, &deliveries);
         Ok(deliveries)
     }
 
@@ -265,7 +263,8 @@ impl BrokerService {
     ) -> Result<Poll> {
         let filter = Filter::parse(&filter.expression, filter.sql)?;
         let (limits, now) = (&self.config.limits, Instant::now());
-        let batch = if batch == 0 { limits.receive_batch_max } else { batch.min(limits.receive_batch_max) };
+        let batch =
+            if batch == 0 { limits.default_receive_batch() } else { batch.min(limits.receive_batch_max) };
         let left =
             if cx.explicit_deadline { cx.deadline.saturating_duration_since(now) } else { Duration::MAX };
         let requested = match poll_ms {

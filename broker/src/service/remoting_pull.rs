@@ -241,7 +241,7 @@ impl BrokerService {
         let read = QueueRead {
             offset: pull.offset,
             filter: &filter,
-            batch: pull.batch.min(self.config.limits.receive_batch_max as usize),
+            batch: pull.batch.min(self.config.limits.default_receive_batch() as usize),
             max_bytes: pull.max_bytes,
             report_skipped: true,
             poll_until: pull.poll_until.min(Instant::now() + self.poll_time_max()),
@@ -261,9 +261,7 @@ impl BrokerService {
         if let Some(topic) =
             view.topic(&topic.namespace, &topic.name).filter(|_| !pull.source.is_system_group())
         {
-            for delivery in &response.messages {
-                self.metrics.delivered(&broker.name, &topic, &group.name, delivery);
-            }
+            self.metrics.delivered(&broker.name, &topic, &group.name, &response.messages);
         }
         Ok(Pulled {
             status: PullStatus::Read,

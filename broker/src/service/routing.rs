@@ -58,7 +58,7 @@ impl ClusterView {
         let mut copies = self.copies(topic);
         let mut registered = None;
         if copies.is_empty() {
-            registered = self.routes.try_look_up(topic, cx.respond_by()).await;
+            registered = Box::pin(self.routes.try_look_up(topic, cx.respond_by())).await;
             copies = self.with_local_copies(topic, registered.clone().unwrap_or_default());
         }
         if let Some(copy) = copies.iter().find(|copy| is_up(&copy.broker_group)).or(copies.first()) {

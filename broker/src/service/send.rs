@@ -3,6 +3,8 @@
 //! Only the broker group that stored a message can detect a duplicate, so every node makes the same choice for all
 //! attempts of a send. A send without a message group goes elsewhere only if that group is down or its copy of the
 //! topic is read-only or deleted. See ADR 0009.
+//!
+//! Rare paths are boxed, because every send moves and allocates a future as large as its largest path.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -50,7 +52,7 @@ impl BrokerService {
                 return self.send_to(cx, &request).await;
             }
             match split_by_owner(&copies, &request.messages) {
-                Some(parts) => Ok(self.send_parts(cx, &request, &copies, parts).await),
+                Some(parts) => Ok(Box::pin(self.send_parts(cx, &request, &copies, parts)).await),
                 None => self.choose_and_send(cx, request, &copies).await,
             }
         })
@@ -83,7 +85,7 @@ impl BrokerService {
         }
         let copies = self.cluster.copies(topic);
         if copies.is_empty() && cx.forwarding == Forwarding::Allowed {
-            return self.find_routes(cx, &RouteRequest { topic: topic.clone() }).await;
+            return Box::pin(self.find_routes(cx, &RouteRequest { topic: topic.clone() })).await;
         }
         Ok(copies)
     }
@@ -132,7 +134,7 @@ impl BrokerService {
                 }
             } else {
                 // The topic may have been added to another broker group since the last refresh.
-                self.cluster.sync_copies(&request.topic, give_up).await;
+                Box::pin(self.cluster.sync_copies(&request.topic, give_up)).await;
                 copies = self.cluster.copies(&request.topic);
             }
             request.broker_group =
@@ -193,7 +195,7 @@ impl BrokerService {
         let (name, deadline) = (&request.topic, self.commit_by(cx));
         let queues = match group.topic(&name.namespace, &name.name) {
             Some(_) => None,
-            None => self.queues_to_create(request, group, deadline).await?,
+            None => Box::pin(self.queues_to_create(request, group, deadline)).await?,
         };
         let topic = group
             .require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0))
@@ -219,11 +221,11 @@ impl BrokerService {
         if let [Err(error)] = &results[..] {
             return Err(error.clone().into());
         }
-        let results = request.messages.iter().zip(results).map(|(message, result)| {
-            let stored = result?;
-            self.metrics.stored(&group.name, &produce.topic, message, stored.repeat);
-            Ok(send_result(&group.name, message, &stored))
-        });
+        let stored = request.messages.iter().zip(&results);
+        let stored = stored.filter_map(|(message, result)| Some((message, result.as_ref().ok()?.repeat)));
+        self.metrics.stored(&group.name, &produce.topic, stored);
+        let results = request.messages.iter().zip(results);
+        let results = results.map(|(message, result)| Ok(send_result(&group.name, message, &result?)));
         Ok(results.collect())
     }
 

@@ -147,9 +147,10 @@ impl Deliveries {
         self.total += 1;
     }
 
-    fn remove(&mut self, key: ProgressKey, offset: u64) {
+    /// Returns whether there was a delivery.
+    fn remove(&mut self, key: ProgressKey, offset: u64) -> bool {
         let Some(entry) = self.queues.get_mut(&key).and_then(|progress| progress.remove(offset)) else {
-            return;
+            return false;
         };
         self.total -= 1;
         self.renewals.remove(&(entry.invisible_end, key, offset));
@@ -162,12 +163,13 @@ impl Deliveries {
                 self.renewed.remove(&entry.client);
             }
         }
+        true
     }
 
     /// Inserts or replaces a delivery, in memory and in the store.
     fn put(&mut self, key: ProgressKey, offset: u64, entry: InFlight, batch: &mut WriteBatch) {
-        self.remove(key, offset);
-        batch.put(IN_FLIGHT, &key.with_offset(offset), &entry.encode());
+        let write = if self.remove(key, offset) { WriteBatch::put } else { WriteBatch::insert };
+        write(batch, IN_FLIGHT, &key.with_offset(offset), &entry.encode());
         self.insert(key, offset, entry);
     }
 

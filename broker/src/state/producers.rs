@@ -224,7 +224,7 @@ impl Producer {
             }
         }
         if !results.is_empty() {
-            batch.put(PRODUCER_RESULTS, &result_key(id, index), &results);
+            batch.insert(PRODUCER_RESULTS, &result_key(id, index), &results);
             self.frames.insert((highest, index));
         }
         let mut value = [0; 28];

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use mq_protocol::command;
 use mq_protocol::message::Relocation;
+use mq_store::commit_log::ReadHint;
 use mq_store::{CommitLog, ItemRead, LogOffset, State, StoreError};
 
 use super::pins::moved_to;
@@ -29,8 +30,8 @@ impl RecordReader {
     }
 
     /// Returns the item if it is cached in memory at its original offset.
-    pub(crate) fn read_cached(&self, original: LogOffset) -> Option<ItemRead> {
-        self.log.read_item_hot(original).map(unwrap_relocated)
+    pub(crate) fn read_cached(&self, original: LogOffset, hint: &mut ReadHint) -> Option<ItemRead> {
+        self.log.read_next_item_hot(original, hint).map(unwrap_relocated)
     }
 
     /// Returns the item, or `None` if it was purged. Blocks on disk I/O.

@@ -10,8 +10,8 @@ use tonic::{Request, Response};
 
 use super::call::Call;
 use super::{GrpcFrontend, decode, inflate};
-use crate::cluster::convert::{encode_delivery, signed};
-use crate::model::{BrokerError, Delivery, Error, ErrorCode, Outcome, Resource, Result};
+use crate::cluster::convert::{encode_delivery_with, signed};
+use crate::model::{BrokerError, ClientInfo, Delivery, Error, ErrorCode, Outcome, Resource, Result};
 
 type Items<T> = Response<BoxStream<'static, tonic::Result<T>>>;
 
@@ -33,7 +33,7 @@ impl GrpcFrontend {
                 deliveries.iter().filter(|_| tracked).map(|delivery| delivery.receipt_handle.clone()),
             );
             codecs = inflate::codecs(&deliveries, &call.cx.client);
-            encode_messages(&topic, deliveries)
+            encode_messages(&topic, deliveries, &call.cx.client)
         });
         let result = result.await;
         let (service, connection) = (Arc::clone(&self.service), call.cx.client.connection.clone());
@@ -72,7 +72,7 @@ impl GrpcFrontend {
                 return Err(BrokerError::OffsetOutOfRange { detail }.into());
             }
             codecs = inflate::codecs(&pulled.messages, &call.cx.client);
-            let messages = encode_messages(&topic, pulled.messages)?;
+            let messages = encode_messages(&topic, pulled.messages, &call.cx.client)?;
             next_offset = Some(pulled.next_offset);
             Ok(messages)
         });
@@ -106,8 +106,14 @@ fn receive_items(
     items.into_iter().map(|content| v2::ReceiveMessageResponse { content: Some(content) }).collect()
 }
 
-fn encode_messages(topic: &Resource, deliveries: Vec<Delivery>) -> Result<Vec<v2::Message>> {
-    deliveries.into_iter().map(|delivery| Ok(encode_delivery(topic, delivery)?)).collect()
+fn encode_messages(
+    topic: &Resource,
+    deliveries: Vec<Delivery>,
+    client: &ClientInfo,
+) -> Result<Vec<v2::Message>> {
+    // RaftMQ's own client does not read the digest, which takes a tenth of the time of a delivery.
+    let digest = !client.version.starts_with("raftmq-");
+    deliveries.into_iter().map(|delivery| Ok(encode_delivery_with(topic, delivery, digest)?)).collect()
 }
 
 fn non_empty(messages: Vec<v2::Message>) -> Result<Vec<v2::Message>> {

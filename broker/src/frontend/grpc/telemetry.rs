@@ -216,7 +216,7 @@ impl Session {
                     None => None,
                 };
                 subscription.fifo = Some(group.as_ref().is_some_and(|group| group.ordered));
-                subscription.receive_batch_size = Some(i32::try_from(limits.receive_batch_max).unwrap_or(32));
+                subscription.receive_batch_size = Some(limits.default_receive_batch().cast_signed());
                 let poll = i64::try_from(limits.poll_ms_max / 1_000).unwrap_or(20).max(5);
                 subscription.long_polling_timeout = Some(seconds(poll));
                 subscription.lite_subscription_quota = Some(0);

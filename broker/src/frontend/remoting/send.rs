@@ -31,7 +31,7 @@ pub(super) fn is_send(code: i32) -> bool {
 
 impl Sender {
     /// Queues a send behind the connection's earlier ones to the same queue. The future must be polled to its end.
-    pub(super) fn start(&self, call: Call, session: &Session) -> Result<BoxFuture<'_, Result<Frame>>> {
+    pub(super) fn start(&self, mut call: Call, session: &Session) -> Result<BoxFuture<'_, Result<Frame>>> {
         let header = Header::parse(&call.request)?;
         let mut send = decode::send(&header, &call.request, &call.service().config.limits)?;
         let attempt = self.retries.lock().begin(&mut send);
@@ -46,6 +46,8 @@ impl Sender {
             });
         }
         let topic = send.topic.clone();
+        // Both copies of the call outlive the decoding, and neither needs the request's header fields.
+        call.request = Frame::request(call.request.code);
         let stored = self.lanes.push(call.clone(), send);
         Ok(Box::pin(async move {
             let results = stored.await;

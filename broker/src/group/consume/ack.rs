@@ -152,7 +152,7 @@ impl ConsumeService {
     ) -> Result<ResolvedSubscription, BrokerError> {
         match self.resolve(subscription) {
             Err(BrokerError::UnknownTopic { .. } | BrokerError::UnknownGroup { .. }) => {
-                self.read_barrier(deadline).await?;
+                Box::pin(self.read_barrier(deadline)).await?;
                 self.resolve(subscription)
             }
             result => result,

@@ -89,16 +89,18 @@ impl ConsumeService {
             Ok(Err(_)) => return Err(BrokerError::Unknown { reason: "the node stopped" }),
             Err(_) => return Err(BrokerError::Unknown { reason: "deadline exceeded during delivery" }),
         };
+        loaded.sort_unstable_by_key(|loaded| (loaded.queue, loaded.offset));
         let mut deliveries = Vec::with_capacity(accepted.len());
         for Accepted { queue, offset, attempt, deliver_index } in accepted {
-            let Some(found) = loaded.iter().find(|loaded| loaded.queue == queue && loaded.offset == offset)
+            let Ok(found) =
+                loaded.binary_search_by_key(&(queue, offset), |loaded| (loaded.queue, loaded.offset))
             else {
                 let detail = format!(
                     "state machine accepted offset {offset} of queue {queue}, which was not proposed"
                 );
                 return Err(BrokerError::Internal { detail });
             };
-            let Some(stored) = &found.stored else { continue };
+            let Some(stored) = &loaded[found].stored else { continue };
             let handle = ReceiptHandle {
                 broker_group: self.name.clone(),
                 group_id: group.id,

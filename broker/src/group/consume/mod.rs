@@ -52,8 +52,10 @@ use receive::Demand;
 use selector::{Selector, SelectorKey};
 use skipped::SkippedRetries;
 
-/// Maximum messages per response.
+/// Messages per response for a client that does not choose, and the maximum for remoting clients, as in RocketMQ.
 pub const MAX_BATCH: usize = 32;
+/// Maximum messages per response.
+pub(crate) const BATCH_LIMIT: usize = 1_024;
 /// Record bytes after which no further message is added to a response.
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 /// Maximum concurrent receives and pulls per broker group.

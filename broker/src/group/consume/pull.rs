@@ -7,7 +7,7 @@ use mq_store::{QueueId, QueueOffset, Unit};
 
 use super::offset::queue_id;
 use super::read;
-use super::{ConsumeService, Filter, MAX_BATCH, MAX_RESPONSE_BYTES, READ_TIMEOUT, Subscription};
+use super::{BATCH_LIMIT, ConsumeService, Filter, MAX_RESPONSE_BYTES, READ_TIMEOUT, Subscription};
 use crate::model::{BrokerError, Delivery, PullResponse};
 
 /// Maximum consume queue units per scan.
@@ -30,7 +30,7 @@ pub struct Pull {
     pub offset: u64,
     /// Messages that do not match are skipped.
     pub filter: Filter,
-    /// Maximum messages, capped at [`MAX_BATCH`].
+    /// Maximum messages, capped at 1,024.
     pub batch: usize,
     /// End of the long poll.
     pub poll_until: Instant,
@@ -43,7 +43,7 @@ pub struct Pull {
 pub(crate) struct QueueRead<'a> {
     pub offset: u64,
     pub filter: &'a Filter,
-    /// Maximum messages, capped at [`MAX_BATCH`].
+    /// Maximum messages, capped at 1,024.
     pub batch: usize,
     /// Maximum record bytes, unless the first record alone is larger.
     pub max_bytes: u64,
@@ -142,7 +142,7 @@ impl ConsumeService {
         from: u64,
     ) -> Result<(Vec<Delivery>, u64), BrokerError> {
         self.scans.fetch_add(1, Ordering::Relaxed);
-        let batch = request.batch.clamp(1, MAX_BATCH);
+        let batch = request.batch.clamp(1, BATCH_LIMIT);
         let units =
             self.units(id, from, if request.filter.is_all() { batch } else { MAX_SCAN_UNITS }).await?;
         let mut next = from;

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use mq_protocol::command;
 use mq_protocol::message::{MessageItem, MessagePointer, Record, properties};
+use mq_store::commit_log::ReadHint;
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
 use crate::model::{BrokerError, Delivery};
@@ -110,8 +111,9 @@ pub(super) async fn read_best_effort(
 }
 
 async fn read_each(records: &RecordReader, offsets: Vec<LogOffset>) -> Result<Vec<ReadResult>, BrokerError> {
+    let mut hint = ReadHint::default();
     let cached: Vec<ReadResult> =
-        offsets.iter().map(|offset| resolve(*offset, |at| Ok(records.read_cached(at)))).collect();
+        offsets.iter().map(|offset| resolve(*offset, |at| Ok(records.read_cached(at, &mut hint)))).collect();
     if !cached.iter().any(|found| matches!(found, Ok(None))) {
         return Ok(cached);
     }
@@ -132,7 +134,7 @@ pub(super) fn read_inline(
     offset: LogOffset,
     may_block: bool,
 ) -> Result<Option<StoredMessage>, ReadError> {
-    match resolve(offset, |at| Ok(records.read_cached(at)))? {
+    match resolve(offset, |at| Ok(records.read_cached(at, &mut ReadHint::default())))? {
         Some(stored) => Ok(Some(stored)),
         None if may_block => Ok(read_one(records, offset)?),
         None => Err(ReadError::WouldBlock),
@@ -213,7 +215,7 @@ pub(super) fn binary_search<E>(
 /// Returns the message that the item at `offset` holds or points to, or `None` if `read_item` misses either.
 fn resolve(
     offset: LogOffset,
-    read_item: impl Fn(LogOffset) -> Result<Option<ItemRead>, StoreError>,
+    mut read_item: impl FnMut(LogOffset) -> Result<Option<ItemRead>, StoreError>,
 ) -> ReadResult {
     let unexpected = |source, kind| BrokerError::Internal {
         detail: format!("{source} refers to an item of kind {}", command::kind_name(kind)),

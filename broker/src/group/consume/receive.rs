@@ -13,7 +13,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::read::ReadError;
 use super::reservation::ReservationGuard;
 use super::selector::{SelectRequest, Selection, SelectorKey};
-use super::{ConsumeService, Filter, MAX_BATCH, READ_TIMEOUT, ResolvedSubscription, Subscription};
+use super::{BATCH_LIMIT, ConsumeService, Filter, READ_TIMEOUT, ResolvedSubscription, Subscription};
 use crate::model::{BrokerError, Delivery};
 
 /// How long skipped offsets wait for a matching message before they get a `deliver` command of their own.
@@ -40,7 +40,7 @@ pub struct Receive {
     pub queue: Option<u32>,
     /// Messages that do not match are skipped.
     pub filter: Filter,
-    /// Maximum messages, capped at [`MAX_BATCH`].
+    /// Maximum messages, capped at 1,024.
     pub batch: usize,
     /// Invisible duration. Defaults to that of auto-renewed deliveries.
     pub invisible: Option<Duration>,
@@ -90,7 +90,7 @@ impl Receive {
         lease_time: u64,
     ) -> SelectRequest<'a> {
         let Self { filter, client_id, attempt_id, .. } = self;
-        let (batch, may_block) = (self.batch.clamp(1, MAX_BATCH), false);
+        let (batch, may_block) = (self.batch.clamp(1, BATCH_LIMIT), false);
         SelectRequest {
             resolved,
             queue: self.queue,

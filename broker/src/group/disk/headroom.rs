@@ -96,6 +96,10 @@ impl FileSystem for HeadroomFs {
         Ok(Arc::new(HeadroomFile { inner, headroom: Arc::clone(&self.headroom) }))
     }
 
+    fn map(&self, path: &Path) -> Option<Arc<dyn File>> {
+        self.inner.map(path)
+    }
+
     fn create_dir_all(&self, path: &Path) -> Result<()> {
         retry_on_no_space(&self.headroom, || self.inner.create_dir_all(path))
     }

@@ -10,7 +10,7 @@ use mq_protocol::message::send_key::{SendIdentity, send_key};
 use mq_protocol::message::trailer::{NativeSend, Origin, Release, Trailer};
 use mq_protocol::names::{Field, Invalid, Problem, resource_key};
 use mq_protocol::{FormatError, command};
-use mq_store::item::EncodedItem;
+use mq_store::item::{EncodedItem, ItemBuilder};
 
 use super::{KeyScope, Produce};
 use crate::group::internal;
@@ -46,9 +46,13 @@ pub(super) fn item(
     let half =
         matches!(release, Release::Commit { .. }).then(|| with_sender(message, request.client_id)).flatten();
     let message = half.as_ref().unwrap_or(message);
-    let record = encode_record(&resource_key(&topic.namespace, &topic.name), message, &arrival)
-        .map_err(format_error)?;
-    Ok(EncodedItem::new(command::MESSAGE, trailer.flags(), command::VERSION, &[&record, &trailer.encode()]))
+    let (topic, encoded_trailer) = (resource_key(&topic.namespace, &topic.name), trailer.encode());
+    let record = record(&topic, message, &arrival);
+    let len = record.size() + encoded_trailer.len();
+    let mut item = ItemBuilder::new(command::MESSAGE, trailer.flags(), command::VERSION, len);
+    record.encode_into(item.body()).map_err(format_error)?;
+    item.body().extend_from_slice(&encoded_trailer);
+    Ok(item.finish())
 }
 
 fn key(request: &Produce<'_>, message: &Message, scope: KeyScope) -> [u8; 16] {
@@ -92,7 +96,11 @@ pub(crate) fn encode_record(
     message: &Message,
     arrival: &Arrival,
 ) -> Result<Vec<u8>, FormatError> {
-    let record = RecordBuilder {
+    record(topic, message, arrival).encode()
+}
+
+fn record<'a>(topic: &'a str, message: &'a Message, arrival: &Arrival) -> RecordBuilder<'a> {
+    RecordBuilder {
         queue_id: arrival.queue_id,
         flag: message.flag,
         system_flag: message.system_flag,
@@ -104,8 +112,7 @@ pub(crate) fn encode_record(
         body: &message.body,
         topic,
         properties: &message.properties,
-    };
-    record.encode()
+    }
 }
 
 /// Converts the error for properties that pass validation but do not fit into a record.

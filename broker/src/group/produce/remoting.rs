@@ -26,7 +26,9 @@ impl BrokerGroup {
         let (mut indexes, mut messages) = (Vec::new(), Vec::new());
         for (index, (message, result)) in request.messages.iter().zip(&mut results).enumerate() {
             let Some(first) = result.as_ref().ok().filter(|stored| stored.repeat) else { continue };
-            match tokio::time::timeout_at(request.deadline.into(), self.is_retry(message, first)).await {
+            match tokio::time::timeout_at(request.deadline.into(), Box::pin(self.is_retry(message, first)))
+                .await
+            {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => {
                     indexes.push(index);
@@ -37,8 +39,10 @@ impl BrokerGroup {
         }
         if !messages.is_empty() {
             let again = Produce { messages: &messages, topic: request.topic.clone(), ..*request };
-            let mut stored =
-                self.produce_scoped(&again, KeyScope::Request).await.unwrap_or_default().into_iter();
+            let mut stored = Box::pin(self.produce_scoped(&again, KeyScope::Request))
+                .await
+                .unwrap_or_default()
+                .into_iter();
             indexes
                 .into_iter()
                 .for_each(|index| results[index] = stored.next().unwrap_or(Err(NOT_STORED_AGAIN)));

@@ -245,39 +245,58 @@ impl Metrics {
         self.open_files_max.set(signed(files));
     }
 
-    /// Records a message that was stored or recognized as a duplicate.
-    pub fn stored(&self, group: &str, topic: &Topic, message: &Message, duplicate: bool) {
-        if duplicate {
-            self.duplicates.get_or_create(&BrokerGroupLabel { group: group.to_owned() }).inc();
-            return;
+    /// Records stored messages, each with whether it was a duplicate.
+    pub fn stored<'a>(
+        &self,
+        group: &str,
+        topic: &Topic,
+        messages: impl Iterator<Item = (&'a Message, bool)>,
+    ) {
+        let mut sizes = Vec::new();
+        for (message, duplicate) in messages {
+            if duplicate {
+                self.duplicates.get_or_create(&BrokerGroupLabel { group: group.to_owned() }).inc();
+            } else {
+                sizes.push((content_type(message), message.body.len() as u64));
+            }
         }
-        let labels = InLabels {
-            node_id: group.to_owned(),
-            topic: resource_key(&topic.namespace, &topic.name),
-            message_type: message_type_label(content_type(message)),
-            is_system: "false",
-        };
-        let bytes = message.body.len() as u64;
-        self.messages_in.get_or_create(&labels).inc();
-        self.bytes_in.get_or_create(&labels).inc_by(bytes);
-        #[expect(clippy::cast_precision_loss, reason = "bodies are small")]
-        self.message_size.get_or_create(&labels).observe(bytes as f64);
-        *self.series.lock().incoming.entry(labels).or_default() += Volume { messages: 1, bytes };
+        for run in sizes.chunk_by(|one, next| one.0 == next.0) {
+            let labels = InLabels {
+                node_id: group.to_owned(),
+                topic: resource_key(&topic.namespace, &topic.name),
+                message_type: message_type_label(run[0].0),
+                is_system: "false",
+            };
+            let (messages, bytes) = (run.len() as u64, run.iter().map(|(_, bytes)| bytes).sum());
+            self.messages_in.get_or_create(&labels).inc_by(messages);
+            self.bytes_in.get_or_create(&labels).inc_by(bytes);
+            let histogram = self.message_size.get_or_create(&labels);
+            #[expect(clippy::cast_precision_loss, reason = "bodies are small")]
+            run.iter().for_each(|(_, bytes)| histogram.observe(*bytes as f64));
+            drop(histogram);
+            *self.series.lock().incoming.entry(labels).or_default() += Volume { messages, bytes };
+        }
     }
 
-    /// Records a delivered message.
-    pub fn delivered(&self, broker_group: &str, topic: &Topic, group: &str, delivery: &Delivery) {
-        let labels = OutLabels {
-            node_id: broker_group.to_owned(),
-            topic: resource_key(&topic.namespace, &topic.name),
-            consumer_group: group.to_owned(),
-            is_system: "false",
-            is_retry: if delivery.attempt > 1 { "true" } else { "false" },
+    /// Records delivered messages.
+    pub fn delivered(&self, broker_group: &str, topic: &Topic, group: &str, deliveries: &[Delivery]) {
+        let is_retry = |delivery: &Delivery| delivery.attempt > 1;
+        let size = |delivery: &Delivery| {
+            Record::parse(&delivery.record).map_or(0, |record| record.body.len() as u64)
         };
-        self.messages_out.get_or_create(&labels).inc();
-        let bytes = Record::parse(&delivery.record).map_or(0, |record| record.body.len() as u64);
-        self.bytes_out.get_or_create(&labels).inc_by(bytes);
-        *self.series.lock().outgoing.entry(labels).or_default() += Volume { messages: 1, bytes };
+        for run in deliveries.chunk_by(|one, next| is_retry(one) == is_retry(next)) {
+            let labels = OutLabels {
+                node_id: broker_group.to_owned(),
+                topic: resource_key(&topic.namespace, &topic.name),
+                consumer_group: group.to_owned(),
+                is_system: "false",
+                is_retry: if is_retry(&run[0]) { "true" } else { "false" },
+            };
+            let (messages, bytes) = (run.len() as u64, run.iter().map(size).sum());
+            self.messages_out.get_or_create(&labels).inc_by(messages);
+            self.bytes_out.get_or_create(&labels).inc_by(bytes);
+            *self.series.lock().outgoing.entry(labels).or_default() += Volume { messages, bytes };
+        }
     }
 
     /// Records a compressed body that did not inflate.

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mq_protocol::command;
-use mq_protocol::message::properties::{Properties, name};
+use mq_protocol::message::properties::{self, Properties, name};
 use mq_protocol::message::{MessageItem, MessagePointer, Record};
-use mq_store::item::{ITEM_HEADER_LEN, ItemView, items};
+use mq_store::item::{ITEM_HEADER_LEN, ItemView, applied_items};
 use mq_store::{
     CommitLog, FileSystem, FrameKind, Index, IndexConfig, IndexEntry, IndexKeys, LogOffset, PlacedEntry,
     StoreError, key_hash,
@@ -38,7 +38,7 @@ impl IndexKeys for MessageKeys {
         if frame.entry.kind != FrameKind::Items {
             return Ok(());
         }
-        for item in items(&frame.entry.body) {
+        for item in applied_items(&frame.entry.body) {
             let item = item?;
             if item.version != command::VERSION {
                 continue;
@@ -71,10 +71,13 @@ impl MessageKeys {
 fn key_hashes(body: &bytes::Bytes, flags: u8, topic: Option<u32>) -> Option<Vec<u64>> {
     let message = MessageItem::parse(body, flags).ok()?;
     let record = Record::parse(&message.record).ok()?;
-    let properties = Properties::parse(record.properties).ok()?;
+    let keys = match properties::find(record.properties, name::KEYS) {
+        Some(_) => Properties::parse(record.properties).ok()?.keys(),
+        None => Vec::new(),
+    };
     let topic_id = topic.unwrap_or(message.trailer.topic_id);
-    let mut hashes: Vec<u64> = properties.keys().iter().map(|key| key_hash(topic_id, key)).collect();
-    hashes.extend(properties.get(name::UNIQ_KEY).map(|id| key_hash(topic_id, id)));
+    let mut hashes: Vec<u64> = keys.iter().map(|key| key_hash(topic_id, key)).collect();
+    hashes.extend(properties::find(record.properties, name::UNIQ_KEY).map(|id| key_hash(topic_id, id)));
     hashes.sort_unstable();
     hashes.dedup();
     Some(hashes)

@@ -39,7 +39,7 @@ impl Dispatch {
 
     /// Makes appended units visible and removes the queues of deleted topics.
     pub(crate) fn publish(&self, removed: &[(u32, u32)]) -> Result<(), StoreError> {
-        self.queues.publish()?;
+        self.queues.publish_cached()?;
         removed.iter().try_for_each(|(topic_id, incarnation)| self.queues.remove(*topic_id, *incarnation))
     }
 
