@@ -21,6 +21,7 @@ const REQUESTS_PER_CONNECTION: usize = 2;
 /// HTTP/2 flow-control window of one response.
 const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
+const FRAME_BYTES_MAX: u32 = 256 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Pool {
@@ -98,7 +99,7 @@ impl Pool {
         {
             return Err(cause.clone());
         }
-        match connect(&node.address, self.connect_timeout).await {
+        match Box::pin(connect(&node.address, self.connect_timeout)).await {
             Ok(channel) => {
                 state.generation += 1;
                 state.channel = Some(channel.clone());
@@ -163,6 +164,7 @@ async fn connect(address: &str, timeout: Duration) -> Result<Channel, String> {
         .map_err(|error| error_chain(&error))?
         .tcp_nodelay(true)
         .connect_timeout(timeout)
+        .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     match tokio::time::timeout(timeout, endpoint.connect()).await {

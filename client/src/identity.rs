@@ -66,19 +66,20 @@ fn host_name() -> String {
 #[derive(Debug)]
 struct MessageIds {
     machine: [u8; 6],
+    process: u32,
     sequence: AtomicU32,
 }
 
 impl MessageIds {
     fn new() -> Self {
         let [a, b, c, d, e, f, ..] = random::u64().to_le_bytes();
-        Self { machine: [a, b, c, d, e, f], sequence: AtomicU32::new(0) }
+        Self { machine: [a, b, c, d, e, f], process: std::process::id(), sequence: AtomicU32::new(0) }
     }
 
     fn next(&self, now_ms: u64) -> String {
         let seconds = (now_ms / 1000).saturating_sub(CLIENT_ID_EPOCH_S);
         // The id format has 32 bits for the seconds and 16 for the process id, so truncation is intended.
-        let (seconds, process) = (seconds & 0xFFFF_FFFF, std::process::id() & 0xFFFF);
+        let (seconds, process) = (seconds & 0xFFFF_FFFF, self.process & 0xFFFF);
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let (seconds, process) =
             (u32::try_from(seconds).unwrap_or_default(), u16::try_from(process).unwrap_or_default());

@@ -229,7 +229,8 @@ impl<'a> LeaderRequest<'a> {
             self.without_leader_since = None;
             return Some(leader);
         }
-        if self.group.find_leader(self.core).await {
+        // Boxed, to keep the future of every request small.
+        if Box::pin(self.group.find_leader(self.core)).await {
             self.without_leader_since = None;
             return self.group.leader();
         }
@@ -237,7 +238,7 @@ impl<'a> LeaderRequest<'a> {
         if since.elapsed() >= LEADERLESS_ROUTE_REFRESH {
             self.without_leader_since = None;
             tokio::select! {
-                _ = self.core.refresh_route(self.topic) => {}
+                _ = Box::pin(self.core.refresh_route(self.topic)) => {}
                 () = self.group.leader_changed_from("") => {}
             }
         }
@@ -250,7 +251,7 @@ impl<'a> LeaderRequest<'a> {
         let probe = async {
             tokio::time::sleep(delay).await;
             loop {
-                self.group.find_leader(self.core).await;
+                Box::pin(self.group.find_leader(self.core)).await;
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }
         };

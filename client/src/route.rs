@@ -168,9 +168,14 @@ impl Core {
         topic: &v2::Resource,
         deadline: Instant,
     ) -> Result<Arc<Route>, Cause> {
-        if let Some(route) = self.cached_route(topic, ROUTE_TTL) {
-            return Ok(route);
+        match self.cached_route(topic, ROUTE_TTL) {
+            Some(route) => Ok(route),
+            // Boxed, to keep the future of every request small.
+            None => Box::pin(self.first_route(topic, deadline)).await,
         }
+    }
+
+    async fn first_route(&self, topic: &v2::Resource, deadline: Instant) -> Result<Arc<Route>, Cause> {
         let mut last_error = Cause::Deadline { after: deadline.saturating_duration_since(Instant::now()) };
         while Instant::now() < deadline {
             let fetch = async {

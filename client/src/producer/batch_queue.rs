@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use mq_protocol::v2;
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::dispatch::Affinity;
@@ -22,6 +23,10 @@ pub(super) const REQUEST_MESSAGES_MAX: usize = 256;
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 /// Bounds the cost of passing waiting messages to the next broker group: a longer backlog stays for more batches.
 const ROTATED_PER_BATCH: usize = 4 * REQUEST_MESSAGES_MAX;
+/// How long a partial batch waits for the response to the previous request.
+const PIPELINE_AFTER: Duration = Duration::from_millis(2);
+/// How often a batch yields to the tasks that are still adding messages to it.
+const YIELDS_MAX: usize = 4;
 
 /// Resolves the race between the sender task sending a message and its caller timing out.
 #[derive(Debug, Clone, Default)]
@@ -49,7 +54,8 @@ pub(crate) struct Stored {
 /// as a whole, and has one sequence per message.
 #[derive(Debug)]
 pub(crate) struct PendingSend {
-    wire: v2::Message,
+    /// Boxed, because a send moves several times.
+    wire: Box<v2::Message>,
     /// The other messages of a batch.
     rest: Vec<v2::Message>,
     /// Whether the caller selected the queue, so that it must not move.
@@ -75,7 +81,7 @@ pub(crate) struct PendingSend {
 
 impl PendingSend {
     pub(crate) fn new(
-        wire: v2::Message,
+        wire: Box<v2::Message>,
         rest: Vec<v2::Message>,
         bytes: usize,
         deadline: Instant,
@@ -103,7 +109,7 @@ impl PendingSend {
     }
 
     pub(crate) fn messages(&self) -> impl Iterator<Item = &v2::Message> {
-        std::iter::once(&self.wire).chain(&self.rest)
+        std::iter::once(&*self.wire).chain(&self.rest)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -120,7 +126,7 @@ impl PendingSend {
     }
 
     pub(crate) fn set_queue(&mut self, queue_id: i32) {
-        for message in std::iter::once(&mut self.wire).chain(&mut self.rest) {
+        for message in std::iter::once(&mut *self.wire).chain(&mut self.rest) {
             let system = message.system_properties.get_or_insert_default();
             // The broker derives the queue from a priority.
             if system.priority.is_none() {
@@ -158,7 +164,7 @@ impl PendingSend {
         let namespace = self.wire.topic.as_mut().map(|topic| std::mem::take(&mut topic.resource_namespace));
         let stored = Stored {
             namespace: namespace.unwrap_or_default(),
-            receipt: receipt(self.wire, 0),
+            receipt: receipt(*self.wire, 0),
             rest: self.rest.into_iter().zip(1..).map(|(message, index)| receipt(message, index)).collect(),
             token: token.cloned().unwrap_or_default(),
         };
@@ -194,17 +200,31 @@ pub(crate) struct BatchQueue {
     pub(crate) ordered: bool,
     in_flight_max: usize,
     state: Mutex<State>,
+    /// Tells the filling slot that its batch is full or that another slot is released.
+    changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// Bounded by the producer's permits.
     pending: VecDeque<PendingSend>,
+    /// Occupied request slots.
     in_flight: usize,
+    /// Whether one of them waits for more messages. It takes all that are pushed meanwhile.
+    filling: bool,
     /// The highest position that a batch has contained.
     batched: u64,
     /// The number of batches so far.
     turns: u32,
+}
+
+impl State {
+    /// Returns whether the waiting messages fill a request, assuming that all are as large as the last.
+    fn has_full_batch(&self) -> bool {
+        let count = self.pending.len();
+        count >= REQUEST_MESSAGES_MAX
+            || self.pending.back().is_some_and(|last| count * last.bytes >= REQUEST_BYTES_MAX)
+    }
 }
 
 impl BatchQueue {
@@ -224,6 +244,7 @@ impl BatchQueue {
             ordered,
             in_flight_max,
             state: Mutex::default(),
+            changed: Notify::new(),
         }
     }
 
@@ -248,13 +269,41 @@ impl BatchQueue {
     pub(crate) fn push(self: &Arc<Self>, pending: PendingSend) {
         let mut state = self.state.lock();
         state.pending.push_back(pending);
-        if state.in_flight >= self.in_flight_max {
+        if state.filling && state.has_full_batch() {
+            self.changed.notify_one();
+        }
+        self.start_slot(state);
+    }
+
+    fn start_slot(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        if state.filling || state.pending.is_empty() || state.in_flight >= self.in_flight_max {
             return;
         }
-        state.in_flight += 1;
+        (state.in_flight, state.filling) = (state.in_flight + 1, true);
         drop(state);
-        let slot = Slot { queue: Arc::clone(self), released: false };
+        let slot = Slot { queue: Arc::clone(self), filling: true };
         crate::spawn("send", async move { slot.run().await });
+    }
+
+    /// Waits for more messages, because a request costs the brokers far more than a message. A partial batch waits briefly for
+    /// the previous response, and then for the sends of the tasks that the response has woken.
+    async fn fill(&self) {
+        let (until, mut seen) = (Instant::now() + PIPELINE_AFTER, None);
+        let must_wait = || {
+            let state = self.state.lock();
+            state.in_flight > 1 && !state.has_full_batch()
+        };
+        while must_wait() && tokio::time::timeout_at(until, self.changed.notified()).await.is_ok() {}
+        for _ in 0..YIELDS_MAX {
+            let count = {
+                let state = self.state.lock();
+                (!state.has_full_batch()).then_some(state.pending.len())
+            };
+            if count.is_none() || std::mem::replace(&mut seen, count) == count {
+                return;
+            }
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Returns unsent messages to the front, preserving their order.
@@ -278,9 +327,10 @@ impl BatchQueue {
         extracted
     }
 
-    /// Takes the next batch. Releases the caller's request slot and returns `None` if the queue is empty.
-    fn next_request(&self) -> Option<Vec<PendingSend>> {
+    /// Takes the filling slot's batch. Returns `None` if the queue is empty.
+    fn next_request(self: &Arc<Self>) -> Option<Vec<PendingSend>> {
         let mut state = self.state.lock();
+        state.filling = false;
         let mut request = Vec::new();
         let (mut count, mut bytes) = (0, 0);
         // The first turns are short, so that a few messages also reach every broker group.
@@ -298,10 +348,10 @@ impl BatchQueue {
             request.push(next);
         }
         if request.is_empty() {
-            state.in_flight -= 1;
             return None;
         }
         state.turns = state.turns.saturating_add(1);
+        self.start_slot(state);
         Some(request)
     }
 }
@@ -309,13 +359,16 @@ impl BatchQueue {
 /// An occupied request slot, released on drop.
 struct Slot {
     queue: Arc<BatchQueue>,
-    released: bool,
+    filling: bool,
 }
 
 impl Slot {
     async fn run(mut self) {
         let mut batches = 0;
-        while let Some(request) = self.queue.next_request() {
+        while self.filling {
+            self.queue.fill().await;
+            self.filling = false;
+            let Some(request) = self.queue.next_request() else { break };
             // The producer is dropped only after all callers have stopped waiting.
             if let Some(producer) = self.queue.producer.upgrade() {
                 send_batch(&producer, &self.queue, request).await;
@@ -327,15 +380,22 @@ impl Slot {
                     producer.rotate(&self.queue);
                 }
             }
+            self.filling = !std::mem::replace(&mut self.queue.state.lock().filling, true);
         }
-        self.released = true;
+        // A message may have arrived while this slot was still occupied.
+        let queue = Arc::clone(&self.queue);
+        drop(self);
+        queue.start_slot(queue.state.lock());
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        if !self.released {
-            self.queue.state.lock().in_flight -= 1;
+        let mut state = self.queue.state.lock();
+        state.in_flight -= 1;
+        state.filling &= !self.filling;
+        if state.filling {
+            self.queue.changed.notify_one();
         }
     }
 }

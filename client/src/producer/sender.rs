@@ -104,7 +104,7 @@ impl BatchSender<'_> {
                 self.expire();
             }
             if outage.is_down() || (retrying && !self.outstanding.is_empty()) {
-                self.reroute().await;
+                Box::pin(self.reroute()).await;
             }
             retrying = true;
             let mut request = self.next_request();

@@ -32,6 +32,17 @@ impl Shared {
         if self.core.interceptors.is_empty() {
             return self.submit(first, rest, release, timeout).await;
         }
+        // Boxed, to keep the future of a plain send small.
+        Box::pin(self.send_intercepted(first, rest, release, timeout)).await
+    }
+
+    async fn send_intercepted(
+        self: &Arc<Self>,
+        first: Message,
+        rest: Vec<Message>,
+        release: Release,
+        timeout: Duration,
+    ) -> Result<Stored, SendError> {
         let interceptors = || self.core.interceptors.iter();
         let intercept = |message| interceptors().fold(message, |message, next| next.before_send(message));
         let (first, rest): (_, Vec<_>) = (intercept(first), rest.into_iter().map(intercept).collect());
@@ -85,14 +96,14 @@ impl Shared {
         })?;
         let born_ms = identity.now_ms();
         let encode = |message: Message, id| message.into_wire(release, id, &identity.host, born_ms);
-        let mut first = encode(first, message_id.clone());
+        let mut first = Box::new(encode(first, message_id.clone()));
         let mut rest: Vec<_> =
             rest.into_iter().map(|message| encode(message, identity.message_id())).collect();
         if self.compression {
             let inline = bytes <= INLINE_COMPRESSION_BYTES_MAX;
-            for message in std::iter::once(&mut first).chain(&mut rest) {
+            for message in std::iter::once(&mut *first).chain(&mut rest) {
                 if looks_compressible(&message.body) {
-                    bytes -= compress(message, inline, deadline).await;
+                    bytes -= Box::pin(compress(message, inline, deadline)).await;
                 }
             }
         }
