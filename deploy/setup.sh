@@ -65,7 +65,7 @@ find_test_packages() {
   have losetup || need mount
   have strace || need strace
   # The official clients. Debian's Go is too old for the Go client.
-  have go || fail "no go; the official Go client needs Go 1.25 or newer, from https://go.dev/dl"
+  have go || fail "no go; the tests need Go 1.26 or newer, from https://go.dev/dl"
   have node || need nodejs
   have npm || need npm
   have javac || need default-jdk-headless
