@@ -75,7 +75,6 @@ pub(crate) struct Running {
     pub raft: Raft,
     pub log: CommitLog,
     pub requests: mpsc::Sender<ProposalRequest>,
-    pub large_request: Arc<tokio::sync::Notify>,
     pub apply: tokio::sync::Mutex<ApplyThread>,
     pub body_limit: usize,
     /// For closing the state at shutdown, when the endpoint may already have dropped it.

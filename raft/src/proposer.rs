@@ -3,9 +3,8 @@
 //! With no frame in flight, queued requests are proposed immediately. Otherwise they accumulate until the batch is
 //! full or the frame completes. An idle group thus responds after one round trip, and a busy one writes few, large
 //! frames: a frame costs far more CPU time than a message. If a commit is slow, a second frame follows without
-//! waiting for it. Once the in-flight byte limit is reached, full batches
-//! wait too, because queued requests can still be rejected. A frame is proposed only in the term that its
-//! requests were made for.
+//! waiting for it. Once the in-flight byte limit is reached, full batches wait too, because queued requests can
+//! still be rejected. A frame is proposed only in the term that its requests were made for.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -82,16 +81,14 @@ impl InFlightFrames {
 const PIPELINE_DEPTH: usize = 2;
 /// How long a partial batch waits for the frame before it.
 const PIPELINE_AFTER: Duration = Duration::from_millis(1);
-/// Smaller requests do not wake the proposer while it waits for a frame.
-pub(crate) const LARGE_REQUEST_BYTES: usize = 32 << 10;
+/// During that wait, a smaller batch is unlikely to fill, so further requests do not wake the proposer.
+const LARGE_BATCH_BYTES: usize = 32 << 10;
 
 pub(crate) struct Proposer {
     pub raft: Raft,
     pub clock: GroupClock,
     pub limits: Limits,
     pub uncommitted: Arc<Uncommitted>,
-    /// Notified when a request of [`LARGE_REQUEST_BYTES`] is queued, which may fill the batch.
-    pub large_request: Arc<Notify>,
     /// The quorum counts as lost if it has not responded within this time.
     pub lease: Duration,
     /// Largest body of a frame.
@@ -139,8 +136,12 @@ impl Proposer {
             if self.should_flush(queue, in_flight, depth) {
                 return;
             }
+            let may_fill = depth == PIPELINE_DEPTH || queue.bytes >= LARGE_BATCH_BYTES;
             tokio::select! {
-                () = self.large_request.notified() => {}
+                request = requests.recv(), if may_fill && !queue.is_full(&self.limits) => match request {
+                    Some(request) => queue.push(request),
+                    None => return,
+                },
                 () = &mut pipeline_after, if depth < PIPELINE_DEPTH => depth = PIPELINE_DEPTH,
                 () = in_flight.completed.notified() => {}
                 // Keep waiting for slow disks. Without a quorum, let Raft reject the batch.

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::RaftGroup;
 use crate::context::Running;
 use crate::error::{Lost, ProposeError};
-use crate::proposer::{Claim, LARGE_REQUEST_BYTES, ProposalRequest, Proposed, has_quorum};
+use crate::proposer::{Claim, ProposalRequest, Proposed, has_quorum};
 
 impl RaftGroup {
     /// Proposes `items` for `term`. They are stored in order in one frame, possibly batched with other
@@ -59,9 +59,6 @@ impl RaftGroup {
             }
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
         })?;
-        if bytes >= LARGE_REQUEST_BYTES {
-            running.large_request.notify_one();
-        }
         self.outcome(&running, &claim, outcome, deadline).await
     }
 

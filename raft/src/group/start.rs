@@ -7,7 +7,7 @@ use std::time::Duration;
 use mq_store::{CommitLog, GroupMeta, LogIndex, StateStore, StoreError};
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 use super::Inner;
 use crate::apply::ApplyDeps;
@@ -109,13 +109,11 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let (requests, receiver) = mpsc::channel(inner.cx.config.limits.waiting_calls);
     let meta = inner.cx.endpoint.bootstrap.meta();
     let body_limit = (meta.frame_limit as usize).saturating_sub(FRAME_OVERHEAD);
-    let large_request = Arc::<Notify>::default();
     let proposer = Proposer {
         raft: raft.clone(),
         clock: inner.clock.clone(),
         limits: inner.cx.config.limits.clone(),
         uncommitted: inner.uncommitted.clone(),
-        large_request: large_request.clone(),
         body_limit,
         lease: inner.cx.config.timers.election_max,
         max_delay: inner.cx.config.timers.heartbeat,
@@ -127,7 +125,6 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         raft,
         log,
         requests,
-        large_request,
         apply: tokio::sync::Mutex::new(apply),
         body_limit,
         state,

@@ -1,6 +1,7 @@
 //! Scenario tests of whole groups, in one binary because linking dominates their build time.
 
 mod backpressure;
+mod batching;
 mod bootstrap;
 mod clocks;
 mod corruption;
