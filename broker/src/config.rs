@@ -232,8 +232,8 @@ pub struct Limits {
     pub properties_bytes_max: u32,
     /// Maximum number of user properties per message. Default 128; range 1 to 1,024.
     pub properties_count_max: u32,
-    /// Maximum number of messages in a receive response. Push consumers and remoting clients get at most 32. Default 256;
-    /// range 1 to 1,024.
+    /// Maximum number of messages in a receive response. Remoting clients get at most 32, and official push consumers
+    /// are told to ask for at most 32. Default 256; range 1 to 1,024.
     pub receive_batch_max: u32,
     /// Maximum long-polling time of a receive, in milliseconds. Default 20,000; range 100 to 60,000.
     pub poll_ms_max: u64,

@@ -25,7 +25,7 @@ const BACKOFF: Duration = Duration::from_millis(30);
 const REPLACED_GRACE: Duration = Duration::from_millis(200);
 /// Largest request: one log entry plus the request's envelope.
 pub const REQUEST_BYTES_MAX: usize = 9 << 20;
-/// Largest response between nodes: a batch of 4 MiB messages.
+/// Largest response between nodes. It leaves room for 32 messages of 4 MiB.
 pub const MESSAGE_BYTES_MAX: usize = 130 << 20;
 
 /// A request that can be sent to another broker.

@@ -154,7 +154,7 @@ async fn tags_filter_and_batches_are_bounded() {
     assert_eq!(client.receive(one.clone()).await.1.len(), 1);
     one.batch_size = i32::MAX;
     let rest = client.receive(one.clone()).await.1.len();
-    assert!((1..=32).contains(&rest), "{rest}");
+    assert_eq!(rest, 40, "all other messages fit into one response");
     one.batch_size = -1;
     assert_eq!(client.receive(one.clone()).await.0, 40_000);
     crate::support::stop(brokers).await;

@@ -50,11 +50,11 @@ async fn a_receive_reaches_every_queue_and_is_bounded_by_its_batch_size() {
     queues.sort_unstable();
     assert_eq!(queues, (0..16).collect::<Vec<_>>());
 
-    for _ in 0..10 {
+    for _ in 0..30 {
         let ten = (0..10).map(|number| message("many", number.to_string())).collect();
         assert_eq!(code(&client.send_all(ten).await.into_inner().status), OK);
     }
-    for (batch_size, expected) in [(1, 1), (32, 32), (0, 32), (1_000, 32), (i32::MAX, 32)] {
+    for (batch_size, expected) in [(1, 1), (32, 32), (0, 32), (100, 100), (1_000, 256), (i32::MAX, 256)] {
         let request =
             v2::ReceiveMessageRequest { batch_size, ..receive(&format!("b{batch_size}"), "many", 500) };
         let (status, messages) = client.receive(request).await;

@@ -9,6 +9,7 @@ use mq_protocol::v2;
 use tonic::{Request, Response};
 
 use super::call::Call;
+use super::language::Language;
 use super::{GrpcFrontend, decode, inflate};
 use crate::cluster::convert::{encode_delivery_with, signed};
 use crate::model::{BrokerError, ClientInfo, Delivery, Error, ErrorCode, Outcome, Resource, Result};
@@ -112,7 +113,7 @@ fn encode_messages(
     client: &ClientInfo,
 ) -> Result<Vec<v2::Message>> {
     // RaftMQ's own client does not read the digest, which takes a tenth of the time of a delivery.
-    let digest = !client.version.starts_with("raftmq-");
+    let digest = Language::detect(client) != Language::Native;
     deliveries.into_iter().map(|delivery| Ok(encode_delivery_with(topic, delivery, digest)?)).collect()
 }
 
