@@ -135,7 +135,7 @@ pub(crate) struct Catalog {
     topics_by_id: BTreeMap<u32, Arc<Topic>>,
     groups: BTreeMap<String, Arc<SubscriptionGroup>>,
     groups_by_id: BTreeMap<u32, Arc<SubscriptionGroup>>,
-    /// Log index of the last topic change; initially the applied index at open.
+    /// Log index of the last completely applied frame that changed a topic; initially the applied index at open.
     topics_index: u64,
     topics_removed: u64,
     changes: TopicChanges,
@@ -167,7 +167,7 @@ impl TopicChanges {
 /// Topic changes since some log index.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ChangedTopics {
-    /// Log index of the last change.
+    /// All changes up to this log index are included, and possibly some of the next frame.
     pub index: u64,
     /// Created or updated topics.
     pub present: Vec<Arc<Topic>>,
@@ -193,7 +193,7 @@ impl Catalog {
         self.topics.values().cloned().collect()
     }
 
-    /// Returns the index of the last topic change and all topics, as one snapshot.
+    /// Returns all topics, and the index up to which they reflect every change.
     pub(crate) fn topics_with_index(&self) -> (u64, Vec<Arc<Topic>>) {
         (self.topics_index, self.topics())
     }
@@ -228,9 +228,15 @@ impl Catalog {
         self.changes = TopicChanges { floor: index, changed: VecDeque::new() };
     }
 
+    /// Advances the index past a frame. A reader that saw it earlier would never ask for the frame's other changes.
+    pub(crate) fn end_frame(&mut self, index: u64) {
+        if self.changes.changed.back().is_some_and(|(at, _)| *at == index) {
+            self.topics_index = index;
+        }
+    }
+
     pub(crate) fn put_topic(&mut self, topic: Arc<Topic>, index: u64) {
         let key = full_name(&topic.namespace, &topic.name);
-        self.topics_index = index;
         self.changes.record(index, key.clone());
         self.topics_by_id.insert(topic.id, Arc::clone(&topic));
         self.topics.insert(key, topic);
@@ -243,7 +249,6 @@ impl Catalog {
 
     pub(crate) fn remove_topic(&mut self, topic: &Topic, index: u64) {
         let key = full_name(&topic.namespace, &topic.name);
-        self.topics_index = index;
         self.topics_removed += 1;
         self.topics_by_id.remove(&topic.id);
         self.topics.remove(&key);
@@ -294,10 +299,13 @@ mod tests {
         catalog.opened_at(4);
         assert_eq!(catalog.topics_with_index(), (4, vec![]));
         catalog.put_topic(Arc::clone(&topic), 6);
+        catalog.end_frame(6);
+        catalog.end_frame(7);
         assert_eq!(catalog.topics_with_index(), (6, vec![Arc::clone(&topic)]));
         let changed = catalog.topics_changed_since(4).expect("known");
         assert_eq!((changed.index, changed.present, changed.deleted), (6, vec![Arc::clone(&topic)], vec![]));
         catalog.remove_topic(&topic, 9);
+        catalog.end_frame(9);
         assert_eq!(catalog.topics_with_index(), (9, vec![]));
         let changed = catalog.topics_changed_since(6).expect("known");
         let removed = vec![(String::new(), "t".to_owned())];

@@ -198,6 +198,9 @@ impl Machine {
         }
         self.producers.end_frame(head.index, head.lease_time, batch);
         self.dedup.end_frame(head.index, head.lease_time, batch);
+        if effects.topics_changed {
+            self.catalog.write().end_frame(head.index);
+        }
         Ok(results)
     }
 

@@ -86,7 +86,7 @@ impl StateView {
         self.shared().catalog.read().topics()
     }
 
-    /// Returns [`Self::topics_index`] and all topics as one consistent snapshot.
+    /// Returns [`Self::topics_index`] and all topics, which reflect at least the changes up to that index.
     #[must_use]
     pub fn topics_with_index(&self) -> (u64, Vec<Arc<Topic>>) {
         self.shared().catalog.read().topics_with_index()

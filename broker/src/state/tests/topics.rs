@@ -270,3 +270,26 @@ fn write_queues_and_placement_are_stored_from_their_feature_level() {
         assert_eq!(stored.as_deref(), expected, "{queues:?} {write_queues:?} {placement:?}");
     }
 }
+
+/// An incremental report starts after the index of the previous one, so it would skip the rest of the frame.
+#[test]
+fn readers_see_the_topics_index_of_a_frame_only_after_its_last_item() {
+    let mut fixture = Fixture::with_topic_and_group();
+    let catalog = Arc::clone(&fixture.machine.catalog);
+    fixture.frame(&[put_topic("a", None), put_topic("b", None)]);
+    assert_eq!(catalog.read().topics_index(), 2);
+
+    // The unknown command stops the frame where a concurrent reader could find it.
+    let mut body = BodyBuilder::new();
+    body.push(&put_topic("c", None));
+    body.push(&delete_topic("a"));
+    body.push(&EncodedItem::new(u8::MAX, 0, command::VERSION, &[]));
+    let feature_level = mq_protocol::feature_level::STRICT_COMMANDS;
+    let head = FrameHead { index: 3, feature_level, ..fixture.log[2].head };
+    let (mut batch, mut effects) = (WriteBatch::new(), Effects::default());
+    fixture.machine.apply_frame(head, &body.finish().body, &mut batch, &mut effects).expect_err("unknown");
+    let catalog = catalog.read();
+    assert!(catalog.topic("", "c").is_some());
+    assert_eq!((catalog.topics_index(), catalog.topics_with_index().0), (2, 2));
+    assert_eq!(catalog.topics_changed_since(0).expect("kept").index, 2);
+}
