@@ -25,7 +25,8 @@ use tonic::transport::Channel;
 use crate::broker_group::{BrokerGroup, Leader};
 use crate::connection::error_chain;
 use crate::core::{Core, RpcFuture};
-use crate::error::Cause;
+use crate::error::{Cause, ReceiveError};
+use crate::response::{ResponseMetadata, StatusClass, cause};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
@@ -47,6 +48,25 @@ pub(crate) enum Attempt<T> {
     NotSent(Cause),
     /// The request was sent and may have been applied.
     NoResponse(Cause),
+}
+
+/// Why [`LeaderRequest::retry`] gave up.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) cause: Cause,
+    /// The status code of a rejection; `None` if the time ran out.
+    pub(crate) rejection: Option<i32>,
+    /// Whether any attempt had an unknown outcome.
+    pub(crate) maybe_applied: bool,
+}
+
+impl From<Failure> for ReceiveError {
+    fn from(failure: Failure) -> Self {
+        match failure.rejection {
+            Some(_) => Self::Refused(failure.cause),
+            None => Self::Unavailable(failure.cause),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -111,6 +131,44 @@ impl<'a> LeaderRequest<'a> {
             address: String::new(),
             forwarded: false,
         }
+    }
+
+    /// Repeats an idempotent request until `status` yields OK or a rejection. No attempt starts after `retry_end` or
+    /// lasts beyond `deadline`.
+    pub(crate) async fn retry<T, R: RpcFuture<T>>(
+        mut self,
+        retry_end: Instant,
+        deadline: Instant,
+        policy: RetryPolicy,
+        rpc: impl Fn(Channel, Hop) -> R,
+        status: impl Fn(&T) -> (i32, String),
+    ) -> Result<T, Failure> {
+        let no_leader = Cause::NoLeader { broker_group: self.group.name.clone() };
+        let mut failure = Failure { cause: no_leader, rejection: None, maybe_applied: false };
+        while Instant::now() < retry_end {
+            let attempt = self.attempt_on_channel(deadline, policy, &rpc).await;
+            failure.maybe_applied |= matches!(attempt, Attempt::NoResponse(_));
+            let response = match attempt {
+                Attempt::Response(response) => response,
+                Attempt::NotSent(cause) | Attempt::NoResponse(cause) => {
+                    self.before_retry(deadline, &cause).await;
+                    failure.cause = cause;
+                    continue;
+                }
+            };
+            let (metadata, (code, text)) =
+                (ResponseMetadata::parse(response.metadata()), status(response.get_ref()));
+            failure.cause = cause(code, &text, &metadata);
+            match StatusClass::from_code(code) {
+                StatusClass::Ok => return Ok(response.into_inner()),
+                StatusClass::Rejected => return Err(Failure { rejection: Some(code), ..failure }),
+                StatusClass::NotLeader if self.not_leader(metadata.leader.as_ref()) => continue,
+                StatusClass::NotLeader | StatusClass::Busy => {}
+                StatusClass::Unknown => failure.maybe_applied = true,
+            }
+            self.backoff(deadline).await;
+        }
+        Err(failure)
     }
 
     /// Finds the leader and makes one attempt.

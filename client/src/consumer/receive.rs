@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use super::{Origin, Shared, duration};
 use crate::broker_group::BrokerGroup;
 use crate::error::{Cause, ReceiveError};
-use crate::leader_request::{Attempt, Hop, LeaderRequest, MessagingClient, RetryPolicy};
+use crate::leader_request::{Hop, LeaderRequest, MessagingClient, RetryPolicy};
 use crate::message::{FilterExpression, MessageView};
-use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
+use crate::response::{code, status_of};
 
 /// How long a receive may exceed its long-polling time.
 pub(super) const RECEIVE_MARGIN: Duration = Duration::from_secs(3);
@@ -46,10 +46,19 @@ pub(super) struct Batch {
     pub(super) requested_at: Instant,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Received {
     status: Option<v2::Status>,
     messages: Vec<v2::Message>,
+    requested_at: Instant,
+}
+
+impl Received {
+    /// Delivered messages count as success whatever the status, and so does an empty queue.
+    fn status(&self) -> (i32, String) {
+        let (code, text) = status_of(self.status.as_ref());
+        (if !self.messages.is_empty() || code == code::MESSAGE_NOT_FOUND { code::OK } else { code }, text)
+    }
 }
 
 impl Shared {
@@ -89,38 +98,16 @@ impl Shared {
         deadline: Instant,
     ) -> Result<Batch, ReceiveError> {
         let Source { topic, group, .. } = &receive.source;
-        let mut leader_request = LeaderRequest::new(&self.core, group, topic);
-        let mut last_error = Cause::NoLeader { broker_group: group.name.clone() };
-        while Instant::now() < retry_end {
-            let policy = RetryPolicy { attempt: deadline - Instant::now(), probe_after: receive.probe_after };
-            let requested_at = Instant::now();
-            let rpc = |client: MessagingClient, hop: Hop| {
-                let poll = poll_end.saturating_duration_since(Instant::now());
-                let request = hop.request(&self.core, self.receive_request(receive, poll));
-                collect(client, request, receive.max)
-            };
-            let response = match leader_request.attempt(deadline, policy, rpc).await {
-                Attempt::Response(response) => response,
-                Attempt::NotSent(cause) | Attempt::NoResponse(cause) => {
-                    leader_request.before_retry(deadline, &cause).await;
-                    last_error = cause;
-                    continue;
-                }
-            };
-            let metadata = ResponseMetadata::parse(response.metadata());
-            let received = response.into_inner();
-            let (code, text) = status_of(received.status.as_ref());
-            if !received.messages.is_empty() || code == code::OK || code == code::MESSAGE_NOT_FOUND {
-                return Ok(Batch { messages: views(received.messages, &group.name), requested_at });
-            }
-            last_error = cause(code, &text, &metadata);
-            match StatusClass::from_code(code) {
-                StatusClass::Rejected => return Err(ReceiveError::Refused(last_error)),
-                StatusClass::NotLeader if leader_request.not_leader(metadata.leader.as_ref()) => {}
-                _ => leader_request.backoff(deadline).await,
-            }
-        }
-        Err(ReceiveError::Unavailable(last_error))
+        let attempt = deadline.saturating_duration_since(Instant::now());
+        let policy = RetryPolicy { attempt, probe_after: receive.probe_after };
+        let rpc = |channel, hop: Hop| {
+            let poll = poll_end.saturating_duration_since(Instant::now());
+            let request = hop.request(&self.core, self.receive_request(receive, poll));
+            collect(self.core.messaging(channel), request, receive.max)
+        };
+        let request = LeaderRequest::new(&self.core, group, topic);
+        let received = request.retry(retry_end, deadline, policy, rpc, Received::status).await?;
+        Ok(Batch { messages: views(received.messages, &group.name), requested_at: received.requested_at })
     }
 
     fn receive_request(&self, receive: &Receive, poll: Duration) -> v2::ReceiveMessageRequest {
@@ -169,8 +156,8 @@ async fn collect(
     max: usize,
 ) -> Result<tonic::Response<Received>, tonic::Status> {
     use v2::receive_message_response::Content;
+    let mut received = Received { status: None, messages: Vec::new(), requested_at: Instant::now() };
     let (metadata, mut stream, extensions) = client.receive_message(request).await?.into_parts();
-    let mut received = Received::default();
     loop {
         let content = match stream.message().await {
             Ok(Some(part)) => part.content,

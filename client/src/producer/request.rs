@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use super::Shared;
 use crate::core::RpcFuture;
 use crate::error::{Cause, RequestError};
-use crate::leader_request::{Attempt, Hop, LeaderRequest, MessagingClient, RetryPolicy};
-use crate::response::{ResponseMetadata, StatusClass, cause, status_of};
+use crate::leader_request::{Failure, Hop, LeaderRequest, MessagingClient, RetryPolicy};
+use crate::response::status_of;
 use crate::route::Route;
 
 /// The pending message that a request settles.
@@ -49,37 +49,14 @@ impl Shared {
         // The token may come from another process, so the group's members may be unknown.
         self.route(topic).await?;
         let group = self.core.routes.group(broker_group);
-        let mut leader_request = LeaderRequest::new(&self.core, &group, topic);
-        let mut last_error = Cause::NoLeader { broker_group: broker_group.to_owned() };
-        let mut maybe_applied = false;
-        while Instant::now() < deadline {
-            let attempt = leader_request.attempt(deadline, RetryPolicy::WRITE, &rpc).await;
-            maybe_applied |= matches!(attempt, Attempt::NoResponse(_));
-            let response = match attempt {
-                Attempt::Response(response) => response,
-                Attempt::NotSent(cause) | Attempt::NoResponse(cause) => {
-                    leader_request.before_retry(deadline, &cause).await;
-                    last_error = cause;
-                    continue;
-                }
-            };
-            let metadata = ResponseMetadata::parse(response.metadata());
-            let (code, text) = status_of(status(response.get_ref()));
-            last_error = cause(code, &text, &metadata);
-            match StatusClass::from_code(code) {
-                StatusClass::Ok => return Ok(()),
-                StatusClass::Rejected if maybe_applied && code != i32::from(final_code) => break,
-                StatusClass::Rejected => return Err(RequestError::Refused(last_error)),
-                StatusClass::NotLeader if leader_request.not_leader(metadata.leader.as_ref()) => continue,
-                StatusClass::NotLeader | StatusClass::Busy => {}
-                StatusClass::Unknown => maybe_applied = true,
-            }
-            leader_request.backoff(deadline).await;
-        }
-        Err(if maybe_applied {
-            RequestError::Unknown(last_error)
-        } else {
-            RequestError::Unavailable(last_error)
+        let rpc = |channel, hop| rpc(self.core.messaging(channel), hop);
+        let request = LeaderRequest::new(&self.core, &group, topic);
+        let settled =
+            request.retry(deadline, deadline, RetryPolicy::WRITE, rpc, |body| status_of(status(body)));
+        settled.await.map(drop).map_err(|Failure { cause, rejection, maybe_applied }| match rejection {
+            Some(code) if !maybe_applied || code == i32::from(final_code) => RequestError::Refused(cause),
+            _ if maybe_applied => RequestError::Unknown(cause),
+            _ => RequestError::Unavailable(cause),
         })
     }
 }
