@@ -1,5 +1,6 @@
 //! Entry point of `mqbroker`.
 
+mod allocator;
 mod dev;
 
 use std::process::ExitCode;
@@ -18,9 +19,6 @@ use mq_runtime::metrics::Metrics;
 use mq_runtime::process;
 use mq_store::dump::command;
 use mq_store::{rollback, seeded};
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Time limit for a graceful shutdown, after the grace time for remoting clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,6 +66,7 @@ struct Run {
 type NotStarted = process::NotStarted<StartError>;
 
 fn main() -> ExitCode {
+    allocator::configure();
     let cli = Cli::parse();
     match cli.command {
         Some(Command::Dump(Dump { arguments, bodies })) => arguments.run("mqbroker", &Messages { bodies }),
