@@ -45,6 +45,8 @@ build_previous() {
     flock --wait 3600 9
     git archive $PREVIOUS | tar -x -C "$cache"
     cd "$cache"
+    # The baseline has the release's own profile, whatever the caller uses for this checkout.
+    unset CARGO_INCREMENTAL "${!CARGO_PROFILE_@}"
     cargo build --release --locked --workspace --target-dir target --bin mqnamesrv --bin mqbroker --bin mqadmin
   ) 9>"$cache/lock" >&2
   echo "$cache/target/release"
