@@ -296,9 +296,14 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// Messages per response for a client that does not choose, and the maximum for remoting clients, as in RocketMQ.
+    pub(crate) const DEFAULT_RECEIVE_BATCH: u32 = 32;
+    /// The highest value of `receive_batch_max`.
+    pub(crate) const RECEIVE_BATCH_LIMIT: u32 = 1_024;
+
     /// Returns the batch size for clients that do not choose one.
     pub(crate) fn default_receive_batch(&self) -> u32 {
-        self.receive_batch_max.min(32)
+        self.receive_batch_max.min(Self::DEFAULT_RECEIVE_BATCH)
     }
 }
 

@@ -145,7 +145,7 @@ impl Forwarder {
         let unknown = |reason| Err(BrokerError::Unknown { reason }.into());
         let not_sent = || Err(BrokerError::NotLeader { leader: Some(leader.clone()) }.into());
         let Ok(peer) = self.peer(Some(cx), &leader.api_address) else { return not_sent() };
-        let mut response = Box::pin(request.send(peer));
+        let mut response = std::pin::pin!(request.send(peer));
         let result = tokio::select! {
             biased;
             result = &mut response => result,

@@ -167,7 +167,12 @@ impl Limits {
         in_range("limits.body_bytes_max", self.body_bytes_max.into(), 1, 4 << 20)?;
         in_range("limits.properties_bytes_max", self.properties_bytes_max.into(), 1, 32_000)?;
         in_range("limits.properties_count_max", self.properties_count_max.into(), 1, 1_024)?;
-        in_range("limits.receive_batch_max", self.receive_batch_max.into(), 1, 1_024)?;
+        in_range(
+            "limits.receive_batch_max",
+            self.receive_batch_max.into(),
+            1,
+            Self::RECEIVE_BATCH_LIMIT.into(),
+        )?;
         in_range("limits.poll_ms_max", self.poll_ms_max, 100, 60_000)?;
         in_range("limits.invisible_ms_max", self.invisible_ms_max, 1_000, 7 * 86_400_000)?;
         in_range("limits.invisible_ms_min", self.invisible_ms_min, 1, self.invisible_ms_max)?;

@@ -222,7 +222,7 @@ fn intact_frame(scanner: &mut Scanner<'_>, at: LogOffset, frame_limit: u64) -> R
         return Ok(None);
     }
     let body = scanner.body(&header)?;
-    Ok(body.filter(|body| crc32c::crc32c(body) == header.body_crc).map(|_| header))
+    Ok(body.filter(|body| crate::checksum::crc32c(body) == header.body_crc).map(|_| header))
 }
 
 /// Inserts a range in order, merging ranges that touch.

@@ -59,7 +59,7 @@ impl LogEntry {
     /// Creates an entry with zero item count and times, computing the body's CRC.
     #[must_use]
     pub fn new(kind: FrameKind, id: EntryId, body: Bytes) -> Self {
-        let body_crc = crc32c::crc32c(&body);
+        let body_crc = crate::checksum::crc32c(&body);
         Self {
             kind,
             flags: 0,

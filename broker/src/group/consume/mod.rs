@@ -43,6 +43,7 @@ pub use pull::Pull;
 pub(crate) use pull::QueueRead;
 pub use receive::Receive;
 
+use crate::config::Limits;
 use crate::model::BrokerError;
 use crate::state::dispatch::WaitTable;
 use crate::state::keys::GroupRef;
@@ -52,10 +53,10 @@ use receive::Demand;
 use selector::{Selector, SelectorKey};
 use skipped::SkippedRetries;
 
-/// Messages per response for a client that does not choose, and the maximum for remoting clients, as in RocketMQ.
-pub const MAX_BATCH: usize = 32;
+/// Maximum messages per response for remoting clients.
+pub const MAX_BATCH: usize = Limits::DEFAULT_RECEIVE_BATCH as usize;
 /// Maximum messages per response.
-pub(crate) const BATCH_LIMIT: usize = 1_024;
+pub(crate) const BATCH_LIMIT: usize = Limits::RECEIVE_BATCH_LIMIT as usize;
 /// Record bytes after which no further message is added to a response.
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 /// Maximum concurrent receives and pulls per broker group.
