@@ -18,6 +18,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+import network
 import plot
 import report
 import systems
@@ -182,6 +183,9 @@ def benchmark(arguments: argparse.Namespace) -> None:
             raise BenchError(f"{arguments.render} is not a results.json: {error!r}") from error
         return
     installed = prepare(arguments)
+    # RocketMQ's replication port listens on all interfaces.
+    if any(system.startswith("rocketmq") for system in installed):
+        network.isolate()
     about = describe(arguments) | {"complete": False}
     samples: list[Sample] = []
     try:
