@@ -9,6 +9,9 @@ STAGES ?= all
 
 .PHONY: help setup setup-build build release demo test check fix long matrices bench down
 
+# Link-time optimisation takes minutes per binary.
+demo test matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
+
 help:
 	@echo "make demo [FILE=...]    three name servers, three brokers: send every line, kill leaders, receive, compare"
 	@echo "make release            optimised binaries (make build: debug binaries)"
