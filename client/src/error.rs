@@ -3,6 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+fn range_text(min: u64, max: u64) -> String {
+    if min == max { min.to_string() } else { format!("between {min} and {max}") }
+}
+
 /// An invalid client, producer or consumer setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
@@ -16,7 +20,7 @@ pub enum ConfigError {
     #[error(transparent)]
     Name(#[from] mq_protocol::names::Invalid),
     /// A numeric setting is out of range.
-    #[error("{what} must be between {min} and {max}, got {value}")]
+    #[error("{what} must be {}, got {value}", range_text(*.min, *.max))]
     Range {
         /// Name of the setting.
         what: &'static str,

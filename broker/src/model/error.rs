@@ -83,7 +83,7 @@ pub enum BrokerError {
         topic: String,
     },
     /// Consumption is disabled for the consumer group, or the topic is not readable.
-    #[error("{name:?} is not readable")]
+    #[error("{name:?} is not readable: it is a topic without read permission or a disabled consumer group")]
     NotReadable {
         /// The group or topic whose setting forbids it.
         name: String,

@@ -4,6 +4,7 @@
 //! unknown outcome is repeated with the same idempotency key until the valid handle is known.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,7 +32,6 @@ const REQUESTS_MAX: usize = 64;
 ///
 /// Dropping it unsettled only ends the renewal, so the message is redelivered after its invisible duration. Renewal
 /// outdates [`MessageView::receipt_handle`]; settle a delivery only through its own methods.
-#[derive(Debug)]
 pub struct Delivery {
     message: MessageView,
     leases: Arc<Leases>,
@@ -72,6 +72,13 @@ impl Delivery {
             self.leases.settle(id, settlement, reply);
         }
         settled
+    }
+}
+
+/// Omits the leases, which would print the state of the whole client.
+impl fmt::Debug for Delivery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Delivery").field("message", &self.message).finish_non_exhaustive()
     }
 }
 

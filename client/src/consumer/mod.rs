@@ -31,6 +31,7 @@ pub use self::lease::Delivery;
 pub use self::pull::{PullConsumer, PullConsumerBuilder, PullError, SeekTo};
 pub use self::push::{PushConsumer, PushConsumerBuilder, ShutdownTimeout};
 pub use self::simple::{RECEIVE_BATCH_MAX, SimpleConsumer, SimpleConsumerBuilder};
+use self::sources::Rejections;
 pub use self::stream::{MessageStream, StreamConsumerBuilder};
 use self::sweep::Sweep;
 use crate::client::{Client, timeout_in_range};
@@ -113,6 +114,7 @@ impl Settings {
             settling: TaskTracker::new(),
             cursor: AtomicUsize::new(0),
             sweep: Sweep::default(),
+            rejections: Rejections::default(),
         }))
     }
 
@@ -138,6 +140,7 @@ struct Shared {
     settling: TaskTracker,
     cursor: AtomicUsize,
     sweep: Sweep,
+    rejections: Rejections,
 }
 
 /// The topic and broker group that a message came from.

@@ -230,7 +230,8 @@ impl PullConsumer {
         Ok(position.committed.then_some(position.offset))
     }
 
-    /// Moves the position in an assigned queue and returns the new offset. The next poll continues there.
+    /// Moves the position in an assigned queue and returns the new offset. The next poll continues there. A member that
+    /// joins a running group holds no queues at first.
     ///
     /// After a seek back, the next [`commit`](Self::commit) lowers the committed offset. With auto-commit, this call
     /// does; if that fails, the position has moved nevertheless, and `commit` or `close` tries again.

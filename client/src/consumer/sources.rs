@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -93,6 +94,27 @@ impl Sources {
     }
 }
 
+/// When each source of a consumer last rejected a request for a reason that may concern only its copy of the topic.
+#[derive(Debug, Default)]
+pub(super) struct Rejections(Mutex<HashMap<Origin, Instant>>);
+
+impl Rejections {
+    /// Records a rejection, and returns whether all of the topic's broker `groups` are rejecting.
+    fn record(&self, source: &Source, groups: &[&str]) -> bool {
+        let mut recent = self.0.lock();
+        recent.retain(|_, at| at.elapsed() < 2 * REJECTED_PAUSE);
+        recent.insert(source.origin(), Instant::now());
+        groups.iter().all(|group| {
+            recent.contains_key(&Origin { broker_group: (*group).to_owned(), ..source.origin() })
+        })
+    }
+}
+
+/// Returns whether the error may only mean that the topic is leaving one broker group.
+pub(super) fn is_of_one_copy(error: &ReceiveError) -> bool {
+    matches!(error, ReceiveError::Refused(cause) if cause.code().is_some_and(concerns_one_copy))
+}
+
 /// The run of failures of one source.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
@@ -119,12 +141,13 @@ impl Failures {
     ) -> bool {
         let failing_for = self.since.get_or_insert(started).elapsed();
         tracing::debug!(topic = source.topic.name, broker_group = source.group.name, %error, "failed to consume");
+        let route = shared.core.cached_route(&source.topic, REJECTED_PAUSE);
+        let groups: Vec<_> =
+            route.iter().flat_map(|route| route.readable()).map(|group| &*group.name).collect();
         match error {
-            ReceiveError::Refused(cause) if cause.code().is_some_and(concerns_one_copy) => {
-                let route = shared.core.cached_route(&source.topic, REJECTED_PAUSE);
-                let has_others =
-                    route.is_some_and(|route| route.readable().any(|group| group.name != source.group.name));
-                !has_others || failing_for >= 2 * ROUTE_TTL
+            _ if !groups.is_empty() && !groups.contains(&&*source.group.name) => false,
+            _ if is_of_one_copy(error) => {
+                shared.rejections.record(source, &groups) || failing_for >= 2 * ROUTE_TTL
             }
             ReceiveError::Unavailable(_) => failing_for >= shared.timeout,
             _ => true,

@@ -262,7 +262,7 @@ impl Producer {
     /// The messages are stored in one log entry, at consecutive offsets of one queue, so they must agree in topic, message
     /// group, priority and queue. A batch has at most [`BATCH_MESSAGES_MAX`] messages, and their bodies total at most
     /// [`BODY_BYTES_MAX`](crate::BODY_BYTES_MAX). An error applies to the whole batch and has the id of its first message.
-    /// Consumers receive and acknowledge the messages individually.
+    /// Consumers receive and acknowledge the messages individually. An empty batch succeeds without a request.
     ///
     /// Concurrent sends already share requests, so a batch is needed only for its atomicity.
     ///

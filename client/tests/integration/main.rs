@@ -10,6 +10,7 @@ mod mock;
 #[cfg(feature = "cli")]
 mod operator_input;
 mod producer_features;
+mod pull;
 mod receive;
 mod send;
 mod stream;

@@ -135,6 +135,20 @@ async fn rejection_is_yielded_and_does_not_end_the_stream() {
 }
 
 #[tokio::test]
+async fn forbidden_is_yielded_at_once_only_if_every_broker_group_rejects() {
+    for rejecting in [2, 3] {
+        let mock = MockGroups::start();
+        for group in &mock.groups[..rejecting] {
+            group.state.lock().receive.extend(vec![ReceiveStep::Status(40_300); 2]);
+            deliver(group, &["a"]);
+        }
+        let mut messages = builder(&mock.client()).messages().expect("valid settings");
+        let first = timeout(LIMIT, messages.next()).await.expect("timed out").expect("the stream ended");
+        assert_eq!(matches!(first, Err(ReceiveError::Refused(_))), rejecting == 3, "{first:?}");
+    }
+}
+
+#[tokio::test]
 async fn stream_leaves_a_hung_leader_before_its_poll_times_out() {
     let mock = MockCluster::start();
     mock.state.lock().receive.push_back(ReceiveStep::Hang);

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::coordinator::Coordinator;
 use super::{Pull, PullConsumer, PullError, SeekTo, no_such_queue, queue_of};
 use crate::client::{Client, in_range, millis};
-use crate::consumer::sources::Sources;
+use crate::consumer::sources::{Sources, is_of_one_copy};
 use crate::consumer::{Settings, common_options};
 use crate::error::ReceiveError;
 use crate::message::{FilterExpression, MessageQueue};
@@ -108,19 +108,19 @@ impl PullConsumerBuilder {
         let shared = &self.settings.clone().build_with_distinct_topics()?;
         let lists = shared.sources(shared.deadline()).await?.into_iter().map(|source| async move {
             let positions = shared.sync_queues(&source, Vec::new(), None, shared.deadline()).await?.positions;
-            Ok::<Vec<_>, PullError>(
+            Ok::<Vec<_>, ReceiveError>(
                 positions.iter().map(|position| queue_of(&source, position.queue)).collect(),
             )
         });
-        let mut queues = try_join_all(lists).await?.concat();
+        let mut queues = successes(join_all(lists).await, is_of_one_copy)?.concat();
         queues.sort_unstable();
         Ok(queues)
     }
 
     /// Validates the settings, joins the group and starts to read the queues that are free.
     ///
-    /// Fails if a topic has no route, a broker rejects the consumer or none responds. Broker groups that are unavailable
-    /// are joined in the background.
+    /// Fails if a topic has no route, a broker rejects the request to join or none responds. Broker groups that are
+    /// unavailable are joined in the background. [`PullConsumer::poll`] reports rejected pulls.
     pub async fn start(self) -> Result<PullConsumer, PullError> {
         let Self { mut settings, options } = self;
         in_range("session timeout in ms", millis(options.session), 3_000, 300_000)?;
@@ -154,17 +154,23 @@ impl PullConsumerBuilder {
             .added
             .into_iter()
             .filter_map(|(source, stop)| Coordinator::spawn(&pull, source, stop, start));
-        let (joined, errors): (Vec<_>, Vec<_>) =
-            join_all(joins).await.into_iter().flatten().partition(Result::is_ok);
-        let mut errors = errors.into_iter().filter_map(Result::err);
-        if let Some(error) =
-            errors.find(|error| joined.is_empty() || !matches!(error, ReceiveError::Unavailable(_)))
-        {
-            return Err(error.into());
-        }
+        successes(join_all(joins).await.into_iter().flatten(), |error| {
+            matches!(error, ReceiveError::Unavailable(_)) || is_of_one_copy(error)
+        })?;
         crate::spawn("pull-routes", follow_routes(pull, sources, stop));
         Ok(consumer)
     }
+}
+
+/// Returns the values of the sources that succeeded. Fails if none did, or if an error is not `tolerated`.
+fn successes<T>(
+    results: impl IntoIterator<Item = Result<T, ReceiveError>>,
+    tolerated: impl Fn(&ReceiveError) -> bool,
+) -> Result<Vec<T>, ReceiveError> {
+    let (values, errors): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
+    let fatal =
+        errors.into_iter().filter_map(Result::err).find(|error| values.is_empty() || !tolerated(error));
+    fatal.map_or_else(|| values.into_iter().collect(), Err)
 }
 
 async fn follow_routes(pull: Arc<Pull>, mut sources: Sources, stop: CancellationToken) {

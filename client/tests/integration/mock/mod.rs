@@ -5,6 +5,7 @@
 mod admin;
 pub mod layout;
 pub mod messaging;
+mod queue_sharing;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use mq_client::{Client, ClientBuilder};
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
+use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::headers::ProducerSequence;
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use parking_lot::Mutex;
@@ -241,6 +243,7 @@ fn start_node(state: &Arc<Mutex<State>>, node: usize, port: &TcpSocket) -> Runti
         let messaging = MessagingServiceServer::new(node.clone()).max_decoding_message_size(16 << 20);
         tonic::transport::Server::builder()
             .add_service(messaging)
+            .add_service(QueueSharingServer::new(node.clone()))
             .add_service(BrokerAdminServer::new(node))
             .serve_with_incoming(incoming)
             .await
