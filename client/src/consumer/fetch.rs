@@ -242,14 +242,16 @@ impl Fetcher {
             probe_after: wait + PROBE_AFTER,
         };
         let started = Instant::now();
-        let deadline = started + wait + RECEIVE_MARGIN;
+        let poll_end = started + wait;
+        // An abandoned response hides its messages for their invisible duration, so a late one is worth waiting for.
+        let deadline = poll_end + shared.timeout.max(RECEIVE_MARGIN);
         let cancelled = async {
             self.stop.cancelled().await;
             sleep(CANCEL_GRACE).await;
         };
         tokio::select! {
             biased;
-            result = shared.receive_from(&receive, started + wait, deadline, deadline) => (started, Some(result)),
+            result = shared.receive_from(&receive, poll_end, poll_end + RECEIVE_MARGIN, deadline) => (started, Some(result)),
             () = cancelled, if !is_short => (started, None),
         }
     }

@@ -148,6 +148,17 @@ async fn forbidden_is_yielded_at_once_only_if_every_broker_group_rejects() {
     }
 }
 
+/// Abandoning the response would hide its messages for their invisible duration.
+#[tokio::test]
+async fn late_response_of_an_overloaded_leader_is_awaited() {
+    let mock = MockCluster::start();
+    deliver(&mock, &["a"]);
+    mock.state.lock().receive.push_back(ReceiveStep::Late(5 * SECOND, "b"));
+    let mut messages = builder(&mock.client()).messages().expect("valid settings");
+    assert_eq!(next(&mut messages).await.body().to_vec(), b"a");
+    assert_eq!(next(&mut messages).await.body().to_vec(), b"b");
+}
+
 #[tokio::test]
 async fn stream_leaves_a_hung_leader_before_its_poll_times_out() {
     let mock = MockCluster::start();
