@@ -61,6 +61,7 @@ usage() { sed -n '2,37s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; 
 start_time() {
   local stat fields
   { stat=$(<"/proc/$1/stat"); } 2>/dev/null || return 1
+  [ -n "$stat" ] || return 1 # the process ended during the read
   read -ra fields <<<"${stat##*) }"
   # The state is that of the main thread; the others (field 20 counts all) hold locks and ports until the last has ended.
   [ "${fields[0]}" != Z ] || [ "${fields[17]}" -gt 1 ] || return 1
@@ -70,6 +71,7 @@ start_time() {
 process_state() { # letter of /proc/PID/stat: R S D T ...
   local stat
   { stat=$(<"/proc/$1/stat"); } 2>/dev/null || return 1
+  [ -n "$stat" ] || return 1 # the process ended during the read
   stat=${stat##*) }
   printf '%s' "${stat%% *}"
 }
