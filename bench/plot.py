@@ -19,7 +19,7 @@ def panels(samples: list[Sample]) -> list[tuple[str, str, list[Bar]]]:
                 if (value := spread(by_round(samples, case, system, metric).values()))]
 
     charts = [(case.title, case.metric, [(SYSTEMS[system], case.name, system) for system in case.systems]) for case in CASES if not case.growth]
-    charts += [("growth", pair[0].metric, [(case.title, case.name, "raftmq") for case in pair]) for pair in GROWTH]
+    charts += [(f"growth to {pair[1].title}", pair[0].metric, [(case.title, case.name, "raftmq") for case in pair]) for pair in GROWTH]
     return [(title, metric, found) for title, metric, rows in charts if (found := bars(metric, rows))]
 
 

@@ -153,7 +153,7 @@ def rocketmq(site: Site, durability: dict[str, object]) -> Cluster:
         home.mkdir()
         opens = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in ("java.nio", "java.lang", "sun.nio.ch", "jdk.internal.misc", "jdk.internal.ref")]
         config = site.properties(name, {"bindAddress": HOST} | settings)
-        java = ["java", *heap, "-XX:+UseG1GC", *opens, f"-Duser.home={home}", "-cp", f"{site.installed}/lib/*"]
+        java = ["java", *heap, "-XX:+UseG1GC", *opens, f"-Duser.home={home}", f"-Djava.io.tmpdir={home}", "-cp", f"{site.installed}/lib/*"]
         return site.start(name, [*java, f"org.apache.rocketmq.{main}", "-c", config], {"ROCKETMQ_HOME": str(home)})
 
     # Five ports for each node. A broker also listens two below its port.
