@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -38,6 +39,14 @@ fn open_files(process: u32) -> u64 {
     let open = std::fs::read_dir(format!("/proc/{process}/fd")).expect("the process runs");
     let names = open.filter_map(|entry| std::fs::read_link(entry.expect("an entry").path()).ok());
     names.filter(|name| name.extension().is_none_or(|extension| extension != "sst")).count() as u64
+}
+
+/// Returns the bytes of the files below `path`, which may be deleted meanwhile.
+fn tree_size(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| tree_size(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |metadata| metadata.len()),
+    }
 }
 
 fn resident_mib(pid: u32) -> u64 {
@@ -103,12 +112,16 @@ async fn memory_files_and_tasks_level_off_under_churn() {
     let measure_usage = async || {
         // Files of a deleted topic are closed and removed two checkpoints after the deletion. Until then the
         // file count only reflects the age of the last checkpoint.
-        wait_until("files of deleted topics are gone", async || {
+        let gone = async || {
             keepalive.store(message("stays", "x")).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
             topic_dirs() == 1
-        })
-        .await;
+        };
+        wait_until("files of deleted topics are gone", async || gone().await).await;
+        // The next checkpoint may still create such files. It also extends those of the remaining topic.
+        let size = tree_size(&queues);
+        wait_until("they are gone after a checkpoint", async || gone().await && tree_size(&queues) > size)
+            .await;
         // Let connections close and the metrics refresh, which happens every second.
         tokio::time::sleep(Duration::from_millis(2_500)).await;
         let samples = scrape_metrics(&metrics);
