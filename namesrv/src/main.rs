@@ -49,7 +49,7 @@ fn main() -> ExitCode {
 }
 
 fn run(args: ConfigArgs) -> Result<Exit, NotStarted> {
-    seeded::admit_none().map_err(startup::invalid_environment)?;
+    seeded::admit().map_err(startup::invalid_environment)?;
     let loaded = args.into_sources().load::<Config>()?;
     if let Err(error) = loaded.settings.validate() {
         return Err(loaded.reject(&error.key, error.problem).into());

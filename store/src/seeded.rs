@@ -18,10 +18,24 @@ pub enum Bug {
     VoteNotSynced = 4,
     /// A truncation is applied in memory only.
     TruncationInMemory = 8,
+    /// A name server serves a linearizable read without a read barrier.
+    StaleRead = 9,
+    /// A name server checks the expected revision before proposing instead of in apply.
+    CompareBeforeProposing = 10,
+    /// A committed offset is kept only by the leader.
+    OffsetOnlyOnLeader = 11,
+    /// An ack succeeds before it is committed.
+    AckBeforeCommit = 12,
+    /// A message is delivered although an earlier one of its message group is not settled.
+    MessageGroupUnlocked = 16,
     /// A later commit or rollback of a transaction overrides the first.
     LaterEndCounts = 18,
     /// Timers of delayed messages are lost on restart.
     TimersInMemory = 19,
+    /// Results of native sends are forgotten, so a retry is stored again.
+    DuplicatesForgotten = 21,
+    /// A new leader counts delivery attempts from the start.
+    AttemptsRestart = 22,
     /// A wiped node rejoins under its old id.
     WipedNodeReturns = 24,
     /// A removed or partitioned leader keeps acknowledging without a quorum.
@@ -32,21 +46,46 @@ pub enum Bug {
     FailedSyncRetried = 28,
     /// A member that truncated the end of its log votes and campaigns like any other.
     TruncatedMemberVotes = 29,
+    /// A recreated topic shows the messages of the deleted one.
+    DeletedTopicVisible = 30,
+    /// Retention drops messages that its policy keeps.
+    RetentionSkipsMessages = 31,
+    /// A new leader forgets the queue locks.
+    QueueLocksForgotten = 32,
+    /// A deposed leader's report replaces a newer route.
+    StaleRouteAccepted = 33,
+    /// A witness votes for a candidate that lacks entries of its log.
+    WitnessVotesBlindly = 34,
+    /// A witness acknowledges frames without syncing them.
+    WitnessSkipsSync = 35,
 }
 
-const ALL: [Bug; 12] = [
+const ALL: [Bug; 25] = [
     Bug::ConfirmBeforeCommit,
     Bug::FollowerReportsEarly,
     Bug::NobodySyncs,
     Bug::VoteNotSynced,
     Bug::TruncationInMemory,
+    Bug::StaleRead,
+    Bug::CompareBeforeProposing,
+    Bug::OffsetOnlyOnLeader,
+    Bug::AckBeforeCommit,
+    Bug::MessageGroupUnlocked,
     Bug::LaterEndCounts,
     Bug::TimersInMemory,
+    Bug::DuplicatesForgotten,
+    Bug::AttemptsRestart,
     Bug::WipedNodeReturns,
     Bug::RemovedNodeConfirms,
     Bug::ChecksumNotVerified,
     Bug::FailedSyncRetried,
     Bug::TruncatedMemberVotes,
+    Bug::DeletedTopicVisible,
+    Bug::RetentionSkipsMessages,
+    Bug::QueueLocksForgotten,
+    Bug::StaleRouteAccepted,
+    Bug::WitnessVotesBlindly,
+    Bug::WitnessSkipsSync,
 ];
 
 impl Bug {
