@@ -21,8 +21,11 @@ pub const INDEPENDENT_DELIVERIES: u32 = 3;
 /// The state of remoting clients: consumer lists, queue locks, offset fences and messages that were sent back.
 pub const REMOTING: u32 = 4;
 
+/// A broker group may have a witness.
+pub const WITNESS: u32 = 5;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 4;
+pub const LATEST: u32 = 5;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

@@ -11,6 +11,7 @@ mod decode;
 mod error;
 pub mod feature_level;
 pub mod headers;
+mod member;
 pub mod message;
 pub mod names;
 pub mod placement;

@@ -256,6 +256,10 @@ impl GroupConfig {
         })
     }
 
+    pub(crate) fn is_witness(&self) -> bool {
+        self.me().is_ok_and(|me| me.role == Role::Witness)
+    }
+
     pub(crate) fn member_names(&self) -> Vec<String> {
         self.members.iter().map(|m| m.node.clone()).collect()
     }
@@ -277,13 +281,16 @@ impl GroupConfig {
                     position + 1
                 ));
             }
-            if member.role != Role::Data {
-                let (node, role) = (&member.node, member.role.as_str());
-                return bad(format!("member {node}: role {role:?} is not supported yet, only \"data\" is"));
+            if member.role == Role::Learner {
+                return bad(format!("member {}: a learner cannot found a group; add it later", member.node));
             }
             if self.members[..position].iter().any(|m| m.node == member.node) {
                 return bad(format!("member {} is listed twice", member.node));
             }
+        }
+        if !self.join {
+            let roles: Vec<_> = self.members.iter().map(|member| member.role).collect();
+            check_founders(&roles).or_else(bad)?;
         }
         if self.frame_limit < 4096 || self.frame_limit > MAX_FRAME {
             return bad(format!("frame limit {} is not in 4096..={MAX_FRAME}", self.frame_limit));
@@ -295,6 +302,24 @@ impl GroupConfig {
             ));
         }
         self.me().map(|_| ())
+    }
+}
+
+/// Checks the roles of a group's founding members, in list order.
+pub(crate) fn check_founders(roles: &[Role]) -> Result<(), String> {
+    if roles.first() == Some(&Role::Witness) {
+        return Err("the first member forms the group and must not be a witness".to_owned());
+    }
+    check_witnesses(roles.iter().filter(|role| **role == Role::Witness).count(), roles.len())
+}
+
+/// Checks that every quorum includes a data member.
+pub(crate) fn check_witnesses(witnesses: usize, voters: usize) -> Result<(), String> {
+    match voters / 2 {
+        limit if witnesses > limit => {
+            Err(format!("{witnesses} of {voters} voters would be witnesses; the limit is {limit}"))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use crate::apply::RequiredLevel;
-use crate::config::{GroupConfig, MemberConfig, NodeId};
+use crate::config::{GroupConfig, MemberConfig, NodeId, Role};
 use crate::endpoint::Endpoint;
 use crate::error::StartError;
 use crate::fatal::FatalCell;
@@ -99,12 +99,14 @@ impl Context {
         *self.running.write() = Some(Arc::new(running));
     }
 
-    /// Returns the other members according to the newest membership, or to the settings if there is none yet.
+    /// Returns the other members that can supply frames and snapshots, according to the newest membership, or to the
+    /// settings if there is none yet.
     pub(crate) fn peers(&self) -> Vec<Peer> {
         let me = self.endpoint.local.me();
         let members = self.endpoint.local.peers();
         if members.is_empty() {
-            let listed = self.config.members.iter().filter(|member| member.id != me);
+            let listed =
+                self.config.members.iter().filter(|member| member.id != me && member.role != Role::Witness);
             let peer = |member: &MemberConfig| Peer {
                 id: member.id,
                 node: member.node.clone(),
@@ -117,7 +119,7 @@ impl Context {
             node: member.node,
             raft_address: member.raft_address,
         };
-        members.into_iter().map(peer).collect()
+        members.into_iter().filter(|(_, member)| member.role != Role::Witness).map(peer).collect()
     }
 
     pub(crate) fn stopped(&self) -> bool {

@@ -6,8 +6,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use mq_protocol::cluster as wire;
-use mq_store::StateStore;
 use mq_store::commit_log::CommitLog;
+use mq_store::seeded::{self, Bug};
+use mq_store::{EntryId, StateStore};
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tonic::Status;
@@ -26,11 +28,15 @@ use crate::network::peers::Peers;
 use crate::network::presence::Presence;
 use crate::snapshot::offers::Offers;
 use crate::types::{LogId, Raft, Vote, VoteRequest, log_id};
+use crate::witness;
 
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(crate) struct Endpoint {
     pub local: Arc<Local>,
+    pub is_witness: bool,
+    /// On a witness: the index up to which the leader has released it from keeping entries.
+    pub replicated: Arc<AtomicU64>,
     pub clock: GroupClock,
     pub faults: Arc<Faults>,
     pub peers: Arc<Peers>,
@@ -75,6 +81,8 @@ impl Endpoint {
     ) -> Self {
         Self {
             local: Arc::new(local),
+            is_witness: config.is_witness(),
+            replicated: Arc::default(),
             clock,
             faults,
             peers,
@@ -133,6 +141,20 @@ impl Endpoint {
         self.raft.read().as_ref().and_then(|attached| attached.log.last()).map(log_id)
     }
 
+    /// Returns the data members' chain value of entry `id`, if it is known without reading the disk.
+    pub(crate) fn cached_head_crc(&self, id: EntryId) -> Option<u32> {
+        let log = self.log()?;
+        match self.is_witness {
+            true => witness::entry::head_crc(&log.cached(id.index).filter(|placed| placed.entry.id() == id)?),
+            false => log.cached_head_crc(id),
+        }
+    }
+
+    /// Returns, on the leader, the index up to which a witness may delete entries.
+    pub(crate) fn replicated_index(&self) -> Option<u64> {
+        witness::replicated_index(&self.raft()?.metrics().borrow_watched())
+    }
+
     /// Returns Raft, or `UNAVAILABLE` if it is not running.
     pub(crate) fn running(&self) -> Result<Raft, Status> {
         self.raft()
@@ -182,7 +204,8 @@ impl Endpoint {
     }
 
     pub(crate) fn may_campaign(&self) -> bool {
-        self.log_is_intact() && !self.leaving.load(Ordering::Acquire)
+        let blind = seeded::has(Bug::WitnessVotesBlindly) && self.is_witness;
+        self.log_is_intact() && !self.leaving.load(Ordering::Acquire) && !blind
     }
 
     /// Returns whether this node must not receive leadership, because it may not campaign or could not propose.

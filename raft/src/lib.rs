@@ -22,6 +22,7 @@ mod network;
 mod proposer;
 mod read;
 mod replication;
+mod sections;
 mod server;
 mod snapshot;
 mod state_machine;
@@ -31,6 +32,7 @@ pub mod testkit;
 mod types;
 mod uncommitted;
 mod view;
+mod witness;
 
 pub use apply::{
     Apply, ApplyDeps, CommittedFrame, Floor, FrameResults, MakeApply, RequiredLevel, RetentionFloor,
@@ -51,11 +53,13 @@ pub use error::{
 };
 pub use group::RaftGroup;
 pub use group::admin::{FindGroup, MemberAdminApi, member_admin};
+pub use group::witnesses::{WitnessHost, Witnesses};
 pub use health::Quorum;
 pub use membership::Added;
 #[cfg(feature = "testkit")]
 pub use network::faults::Faults;
 pub use proposer::Proposed;
+pub use sections::{GroupSection, MemberSection};
 pub use server::connections::{Connection, PENDING_RESETS_MAX, connections};
 pub use server::transport::Transport;
 pub use view::{GroupState, GroupStatusView, LeaderInfo, Leadership, MemberView, TransferView};

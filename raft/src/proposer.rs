@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mq_store::commit_log::FrameKind;
 use mq_store::item::{BodyBuilder, EncodedItem};
-use mq_store::{EntryId, Term};
+use mq_store::{CommitLog, EntryId, Term};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
@@ -22,11 +22,12 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::clock::GroupClock;
-use crate::config::{Limits, NodeId};
+use crate::config::{Limits, NodeId, Role};
 use crate::error::{Lost, ProposeError};
 use crate::types::{FrameResponder, FrameResponse, Node, Proposal, Raft, TypeConfig, entry_id};
 use crate::uncommitted::{Admitted, Uncommitted};
 use crate::view::LeaderInfo;
+use crate::witness::pacing::Pacing;
 
 /// The result of a committed and applied proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +87,7 @@ const LARGE_BATCH_BYTES: usize = 32 << 10;
 
 pub(crate) struct Proposer {
     pub raft: Raft,
+    pub log: CommitLog,
     pub clock: GroupClock,
     pub limits: Limits,
     pub uncommitted: Arc<Uncommitted>,
@@ -102,6 +104,7 @@ impl Proposer {
     pub(crate) async fn run(self, mut requests: mpsc::Receiver<ProposalRequest>) {
         let in_flight = Arc::new(InFlightFrames::default());
         let mut queue = BatchQueue::default();
+        let mut pacing = Pacing::new(self.lease);
         loop {
             if queue.requests.is_empty() {
                 match requests.recv().await {
@@ -109,6 +112,7 @@ impl Proposer {
                     None => return,
                 }
             }
+            pacing.wait(&self.raft, &self.log).await;
             self.fill_batch(&mut queue, &mut requests, &in_flight).await;
             if let Some(batch) = queue.take(&self.limits, self.body_limit) {
                 self.propose(batch, &in_flight).await;
@@ -242,7 +246,7 @@ fn map_write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
             ForwardReason::LeaseExpired => ProposeError::NoQuorum,
             ForwardReason::LeadershipTransfer => ProposeError::NotLeader { leader: None },
             ForwardReason::NotLeader => {
-                let leader = leader_id.zip(leader_node).map(|(id, node)| leader_info(id, &node));
+                let leader = leader_id.zip(leader_node).and_then(|(id, node)| leader_info(id, &node));
                 ProposeError::NotLeader { leader }
             }
         },
@@ -252,9 +256,10 @@ fn map_write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
     }
 }
 
-pub(crate) fn leader_info(id: NodeId, node: &Node) -> LeaderInfo {
-    let Node { node, api_address, client_address, .. } = node.clone();
-    LeaderInfo { id, node, api_address, client_address }
+/// Returns `None` for a witness, so that requests wait for the data member that it transfers leadership to.
+pub(crate) fn leader_info(id: NodeId, node: &Node) -> Option<LeaderInfo> {
+    let Node { node, api_address, client_address, role, .. } = node.clone();
+    (role != Role::Witness).then_some(LeaderInfo { id, node, api_address, client_address })
 }
 
 /// Requests that are not in a frame yet.

@@ -167,7 +167,7 @@ impl RaftPayload for Payload {
 /// An entry's location, known once it has been appended locally or at the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
-    /// Proposed here, not appended yet.
+    /// Proposed here and not appended yet, or a blank entry that a witness created.
     New,
     /// Received from a peer, with the peer's chain value.
     Peer { head_crc: u32 },

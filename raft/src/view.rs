@@ -26,7 +26,7 @@ pub struct LeaderInfo {
 pub struct Leadership {
     /// The newest term seen.
     pub term: Term,
-    /// Its leader, when known.
+    /// Its leader, when known and not a witness.
     pub leader: Option<LeaderInfo>,
     /// Whether this node is the leader.
     pub me: bool,
@@ -158,6 +158,12 @@ pub struct TransferView {
 }
 
 impl MemberView {
+    /// Returns whether it is a witness, which serves no requests.
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        self.role == Role::Witness
+    }
+
     /// Converts to the message for administrators and name servers.
     #[must_use]
     pub fn to_wire(&self) -> wire::MemberStatus {

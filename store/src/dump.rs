@@ -119,6 +119,9 @@ pub fn dump(
     emit: &mut dyn FnMut(Line) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     identity(fs.as_ref(), group, emit)?;
+    if matches!(peek(fs.as_ref(), group).0, Ok(Some(meta)) if meta.witness) {
+        return emit(Line::new("witness").with("note", "no state; dump the frames on a data member"));
+    }
     if wanted.frames {
         log(fs.as_ref(), &group.join("commitlog"), wanted, describe, emit)?;
     }

@@ -195,7 +195,7 @@ impl Writer {
     }
 
     fn sync(&self, segment: &Segment) -> Result<()> {
-        if seeded::skips_sync() {
+        if seeded::skips_sync(&self.shared.files) {
             return Ok(());
         }
         match segment.file.sync_data() {

@@ -114,7 +114,8 @@ pub fn admit() -> Result<(), SeededBugError> {
     }
 }
 
-/// Like [`admit`], for servers without seeded bugs: never enables one.
+#[doc(hidden)]
+#[deprecated(note = "use `admit`")]
 pub fn admit_none() -> Result<(), SeededBugError> {
     match std::env::var_os(VARIABLE) {
         Some(text) if !cfg!(feature = "seeded-bugs") => {
@@ -161,9 +162,10 @@ mod selection {
     }
 
     /// Returns whether the writer should skip syncing a batch.
-    pub(crate) fn skips_sync() -> bool {
+    pub(crate) fn skips_sync(files: &crate::GroupFiles) -> bool {
         let following = FOLLOWING.load(Ordering::Relaxed);
-        has(Bug::NobodySyncs) || (has(Bug::FollowerReportsEarly) && following)
+        let witness = has(Bug::WitnessSkipsSync) && files.meta().is_some_and(|meta| meta.witness);
+        has(Bug::NobodySyncs) || (has(Bug::FollowerReportsEarly) && following) || witness
     }
 }
 
@@ -183,7 +185,7 @@ mod selection {
     pub const fn set_following(_: bool) {}
 
     #[inline(always)]
-    pub(crate) const fn skips_sync() -> bool {
+    pub(crate) const fn skips_sync(_: &crate::GroupFiles) -> bool {
         false
     }
 }

@@ -29,7 +29,7 @@ use mq_store::{GroupFiles, GroupMeta};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::config::{GroupConfig, LATER_IDS, MAX_FRAME, MemberConfig, NodeId};
+use crate::config::{GroupConfig, LATER_IDS, MAX_FRAME, MemberConfig, NodeId, Role};
 use crate::error::{IdentityMismatch, StartError};
 use crate::log::vote;
 use crate::membership::codec::role_to_wire;
@@ -65,6 +65,7 @@ impl Bootstrap {
         mq_store::snapshot::finish_install(&files)?;
         let own = config.me()?;
         let me = if config.join { 0 } else { own.id };
+        let witness = config.is_witness();
         let mut meta = match files.meta() {
             Some(meta) if !meta.store_id.is_empty() => meta,
             _ => {
@@ -74,6 +75,7 @@ impl Bootstrap {
                     node_id: me,
                     node: config.node_name.clone(),
                     store_id: random.uuid(),
+                    witness,
                     ..GroupMeta::default()
                 };
                 if has_log(&files)? || files.vote().is_some() {
@@ -87,25 +89,20 @@ impl Bootstrap {
                 meta
             }
         };
-        if meta.group_uuid.is_empty() && !meta.joined && files.vote().is_none() && meta.node_id != me {
-            // The node never joined a group, so its id may still change.
-            (meta.node_id, meta.node) = (me, config.node_name.clone());
+        if meta.group_uuid.is_empty()
+            && !meta.joined
+            && files.vote().is_none()
+            && (meta.node_id, meta.witness) != (me, witness)
+        {
+            // The node never joined a group, so its id and role may still change.
+            (meta.node_id, meta.node, meta.witness) = (me, config.node_name.clone(), witness);
             files.save_meta(&meta)?;
         }
         check_meta(&files, &meta, config, own.id)?;
         if meta.joined && never_participated(&files, &meta)? {
             files.update_meta(|meta| meta.joined = false)?;
         }
-        let members = config
-            .members
-            .iter()
-            .map(|m| wire::Member {
-                id: m.id,
-                node: m.node.clone(),
-                raft_address: m.raft_address.clone(),
-                ..wire::Member::default()
-            })
-            .collect();
+        let members = config.members.iter().map(listed_record).collect();
         Ok(Self {
             files,
             cluster: config.cluster.clone(),
@@ -206,7 +203,10 @@ impl Bootstrap {
         }
         check_sizes(identity)?;
         match self.identity() {
-            Some(own) if own == *identity => return Ok(()),
+            // A witness stores sizes of its own.
+            Some(own) if own == *identity || (self.meta().witness && own.group_uuid == *group_uuid) => {
+                return Ok(());
+            }
             Some(own) => return Err(format!("has the identity {}, not {group_uuid}", own.group_uuid)),
             None => {}
         }
@@ -223,8 +223,10 @@ impl Bootstrap {
         let saved = self.files.update_meta(|meta| {
             meta.group_uuid.clone_from(&identity.group_uuid);
             meta.members.clone_from(&identity.members);
-            meta.segment_size = identity.segment_size;
-            meta.frame_limit = identity.frame_limit;
+            (meta.segment_size, meta.frame_limit) = match meta.witness {
+                true => crate::witness::log_layout(identity.segment_size, identity.frame_limit),
+                false => (identity.segment_size, identity.frame_limit),
+            };
             meta.chain_start = crc32c::crc32c(identity.group_uuid.as_bytes());
             meta.node_id = id.unwrap_or(meta.node_id);
         });
@@ -299,6 +301,18 @@ fn check_sizes(identity: &wire::GroupIdentity) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns the parts of a member's settings that must be equal on all founding members.
+fn listed_record(member: &MemberConfig) -> wire::Member {
+    wire::Member {
+        id: member.id,
+        node: member.node.clone(),
+        raft_address: member.raft_address.clone(),
+        // The first release compares records without a role.
+        role: if member.role == Role::Data { 0 } else { role_to_wire(member.role) },
+        ..wire::Member::default()
+    }
+}
+
 fn own_record(own: &MemberConfig) -> wire::Member {
     let MemberConfig { id: _, node, raft_address, api_address, client_address, role } = own.clone();
     wire::Member {
@@ -359,6 +373,10 @@ fn check_meta(
     }
     if meta.group != config.group {
         return Err(mismatch(files, "group", &config.group, &meta.group).into());
+    }
+    if meta.witness != config.is_witness() {
+        let role = |witness| if witness { Role::Witness } else { Role::Data }.as_str();
+        return Err(mismatch(files, "role", role(config.is_witness()), role(meta.witness)).into());
     }
     let added_later = meta.node_id > LATER_IDS;
     if added_later && meta.node != config.node_name {

@@ -27,10 +27,15 @@ pub(crate) async fn follow(
 ) {
     let mut server = raft.server_metrics();
     let mut data = raft.data_metrics();
-    let mut saved = None;
+    let (mut saved, mut voter_count) = (None, 0);
     loop {
         let now = current(&raft, me);
-        clock.set_voters(voters(&raft), me);
+        let voters = voters(&raft);
+        if std::mem::replace(&mut voter_count, voters.len()) != 2 && voters.len() == 2 {
+            let group = &endpoint.local.group;
+            tracing::warn!(%group, "{group} has two voters and loses its quorum if either fails; add a third");
+        }
+        clock.set_voters(voters, me);
         clock.set_leading(now.me);
         let settled = !now.me || now.ready;
         if *leadership.borrow() != now {
@@ -65,10 +70,10 @@ pub(crate) fn current(raft: &Raft, me: NodeId) -> Leadership {
     let applied = raft.data_metrics().borrow_watched().last_applied;
     let term = server.vote.leader_id.term;
     let members = server.membership_config.membership();
-    let leader = server.current_leader.and_then(|id| members.get_node(&id).map(|node| leader_info(id, node)));
+    let leader = server.current_leader.and_then(|id| leader_info(id, members.get_node(&id)?));
     let is_me = server.state == ServerState::Leader && server.current_leader == Some(me);
     // A leader's first entry is blank. Once it is applied, a quorum has it.
-    let ready = is_me && applied.is_some_and(|id| id.leader_id.term == term);
+    let ready = is_me && leader.is_some() && applied.is_some_and(|id| id.leader_id.term == term);
     Leadership { term: Term(term), leader, me: is_me, ready }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mq_store::{CommitLog, StoreError};
+use mq_store::{CommitLog, EntryId, StoreError};
 
 use super::vote_guard::{Report, decide};
 use crate::context::Context;
@@ -33,6 +33,19 @@ async fn poll_voters(cx: &Context, raft: &Raft, log: &CommitLog) -> Vec<(String,
         (voter.node, response.map(|response| Report::from_wire(voter.id, &response)))
     });
     futures::future::join_all(reports).await
+}
+
+/// Returns the last entry of a data member that leads in this member's term or a later one. Its log has every entry that
+/// is committed or can still be.
+pub(crate) async fn leader_log_end(cx: &Context) -> Option<EntryId> {
+    let term = cx.files.vote().map_or(0, |vote| vote.term);
+    let reports = cx.peers().into_iter().map(|peer| async move {
+        let response =
+            probe_vote(&cx.endpoint, peer.id, &peer.raft_address, cx.config.timers.election_max).await;
+        Some(Report::from_wire(peer.id, &response?))
+    });
+    let reports = futures::future::join_all(reports).await;
+    reports.into_iter().flatten().find(|report| report.leader_term >= Some(term))?.last
 }
 
 /// Runs until the restriction is lifted.

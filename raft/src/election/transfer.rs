@@ -37,10 +37,47 @@ impl Drop for ProposalBlock {
     }
 }
 
-/// Transfers leadership to `target`, or to the best candidate, and waits until another member leads.
+/// Transfers leadership to `target`, or to the best data member, and waits until another member leads.
 pub(crate) async fn transfer_leadership(
     cx: &Context,
     target: Option<NodeId>,
+    deadline: Instant,
+) -> Result<(), TransferError> {
+    let endpoint = &cx.endpoint;
+    if let Some(running) = cx.running().filter(|_| cx.leadership.borrow().me) {
+        if target == Some(endpoint.local.me()) {
+            let leads = crate::proposer::has_quorum(&running.raft, cx.config.timers.election_max);
+            return if leads { Ok(()) } else { Err(TransferError::NotLeader { leader: None }) };
+        }
+        if let Some(id) = target.filter(|id| endpoint.local.is_witness(*id)) {
+            return Err(TransferError::NoTarget(format!(
+                "node {id} is a witness, which cannot serve clients"
+            )));
+        }
+    }
+    let accepts = |id, role| {
+        role == Role::Data
+            && target.is_none_or(|target| target == id)
+            && !endpoint.ineligible.lock().contains(&id)
+    };
+    let name = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));
+    transfer_to(cx, &name, accepts, deadline).await
+}
+
+/// Transfers leadership to a witness, which can replicate entries that this member cannot read. Fails unless another
+/// data member responds, because the witness would stay the leader.
+pub(crate) async fn transfer_through_witness(cx: &Context, deadline: Instant) -> Result<(), TransferError> {
+    let Some(running) = cx.running() else { return Err(TransferError::NotLeader { leader: None }) };
+    let eligible = |id, role| role == Role::Data && !cx.endpoint.ineligible.lock().contains(&id);
+    choose(&running.raft, cx, "any other data member", &eligible, u64::MAX)?;
+    transfer_to(cx, "any witness", |_, role| role == Role::Witness, deadline).await
+}
+
+/// Transfers leadership to a voter that `accepts` selects and `name` describes.
+pub(crate) async fn transfer_to(
+    cx: &Context,
+    name: &str,
+    accepts: impl Fn(NodeId, Role) -> bool,
     deadline: Instant,
 ) -> Result<(), TransferError> {
     let Some(running) = cx.running() else { return Err(TransferError::NotLeader { leader: None }) };
@@ -50,14 +87,10 @@ pub(crate) async fn transfer_leadership(
     if !before.me {
         return Err(TransferError::NotLeader { leader: before.leader });
     }
-    if target == Some(cx.endpoint.local.me()) {
-        let leads = crate::proposer::has_quorum(raft, cx.config.timers.election_max);
-        return if leads { Ok(()) } else { Err(TransferError::NotLeader { leader: None }) };
-    }
-    wait_for_target(deadline, || choose(raft, cx, target, cx.config.limits.apply_lag)).await?;
+    wait_for_target(deadline, || choose(raft, cx, name, &accepts, cx.config.limits.apply_lag)).await?;
     let _block = ProposalBlock::new(&cx.proposal_blocks);
-    let chosen =
-        wait_for_target(deadline.min(Instant::now() + MAX_BLOCK), || choose(raft, cx, target, 0)).await?;
+    let caught_up = || choose(raft, cx, name, &accepts, 0);
+    let chosen = wait_for_target(deadline.min(Instant::now() + MAX_BLOCK), caught_up).await?;
     raft.trigger().transfer_leader(chosen).await.map_err(|_| TransferError::Stopped)?;
     let new_leader = leadership.wait_for(|now| now.term > before.term && now.leader.is_some());
     match tokio::time::timeout_at(deadline, new_leader).await {
@@ -82,30 +115,33 @@ async fn wait_for_target(
     }
 }
 
-/// Picks a responsive, eligible voter that lags by at most `lag` entries. Prefers data members to witnesses,
-/// then the most recent response.
-fn choose(raft: &Raft, cx: &Context, target: Option<NodeId>, lag: u64) -> Result<NodeId, TransferError> {
+/// Picks the accepted voter that lags by at most `lag` entries and responded most recently.
+fn choose(
+    raft: &Raft,
+    cx: &Context,
+    name: &str,
+    accepts: &impl Fn(NodeId, Role) -> bool,
+    lag: u64,
+) -> Result<NodeId, TransferError> {
     let metrics = raft.metrics().borrow_watched().clone();
     let Some(replication) = &metrics.replication else {
         return Err(TransferError::NotLeader { leader: None });
     };
     let membership = metrics.membership_config.membership();
-    let (endpoint, last) = (&cx.endpoint, metrics.last_log_index.unwrap_or(0));
+    let last = metrics.last_log_index.unwrap_or(0);
     let ack_age = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
     let candidates = membership
         .voter_ids()
-        .filter(|id| *id != endpoint.local.me() && !endpoint.ineligible.lock().contains(id))
-        .filter(|id| target.is_none_or(|target| target == *id))
+        .filter(|id| *id != cx.endpoint.local.me())
+        .filter(|id| membership.get_node(id).is_some_and(|node| accepts(*id, node.role)))
         .filter(|id| {
             let matched = replication.get(id).and_then(|matched| matched.as_ref());
             matched.is_some_and(|matched| last.saturating_sub(matched.index) <= lag)
         })
         .filter(|id| ack_age(id).is_some_and(|ack_age| ack_age < cx.config.timers.election_max));
-    let role = |id: &NodeId| membership.get_node(id).map_or(Role::Learner, |node| node.role);
-    candidates.min_by_key(|id| (role(id) != Role::Data, ack_age(id))).ok_or_else(|| {
-        let target = target.map_or_else(|| "any other voter".to_owned(), |id| format!("node {id}"));
+    candidates.min_by_key(ack_age).ok_or_else(|| {
         TransferError::NoTarget(format!(
-            "{target} has not matched entry {last}, is unresponsive, or is not eligible to lead"
+            "{name} has not matched entry {last}, is unresponsive, or is not eligible to lead"
         ))
     })
 }

@@ -230,6 +230,10 @@ impl MemberAdmin for MemberAdminApi {
         let wire::MemberRequest { group, id } = request.into_inner();
         let transferred = async {
             let group = self.group(&group)?;
+            if group.members().iter().any(|member| member.id == id && member.is_witness()) {
+                let text = format!("node {id} is a witness, which cannot serve clients");
+                return Err(MemberError::Refused(text).into());
+            }
             group.transfer_leadership(Some(id).filter(|id| *id != 0), deadline?).await?;
             let leader = group.leadership().borrow().leader.as_ref().map_or(id, |leader| leader.id);
             Ok((leader, LogIndex(0)))

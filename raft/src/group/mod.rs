@@ -7,6 +7,7 @@ mod restart;
 mod start;
 mod stop;
 mod watchdog;
+pub(crate) mod witnesses;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -227,6 +228,9 @@ impl RaftGroup {
         // A follower serves without the corrupt range.
         let is_follower = view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
         if let Some(reason) = inner.cx.endpoint.corruption.waiting_for().filter(|_| !is_follower) {
+            view.waiting_for = reason;
+        }
+        if let Some(reason) = crate::witness::waiting_for_space(cx).filter(|_| view.waiting_for.is_empty()) {
             view.waiting_for = reason;
         }
         view.uncommitted_bytes = inner.uncommitted.bytes();

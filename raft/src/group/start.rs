@@ -10,7 +10,7 @@ use openraft::{Config, SnapshotPolicy};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Inner;
-use crate::apply::ApplyDeps;
+use crate::apply::{Apply, ApplyDeps};
 use crate::bootstrap::{Start, form};
 use crate::config::{GroupConfig, LATER_IDS, NodeId};
 use crate::context::Running;
@@ -24,6 +24,7 @@ use crate::replication::Network;
 use crate::snapshot::{purge, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{Node, Raft};
+use crate::witness::{self, state::WitnessState};
 
 /// Bytes of header and padding in a frame.
 pub(crate) const FRAME_OVERHEAD: usize = mq_store::FRAME_HEADER_LEN + 8;
@@ -111,6 +112,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let body_limit = (meta.frame_limit as usize).saturating_sub(FRAME_OVERHEAD);
     let proposer = Proposer {
         raft: raft.clone(),
+        log: log.clone(),
         clock: inner.clock.clone(),
         limits: inner.cx.config.limits.clone(),
         uncommitted: inner.uncommitted.clone(),
@@ -159,6 +161,12 @@ fn spawn_tasks(
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         async move { lost_tail::resolve(&inner.cx, raft, log).await }
     });
+    if inner.cx.endpoint.is_witness {
+        let owner = inner.clone();
+        inner.spawn_running(async move {
+            tokio::join!(witness::hand_over(&owner.cx), witness::log_space(&owner.cx));
+        });
+    }
     inner.spawn_running(fast_failover::watch(inner.cx.endpoint.clone(), raft.clone()));
     inner.spawn_running(fast_failover::watch_members(inner.cx.endpoint.clone(), raft.clone()));
 }
@@ -175,11 +183,12 @@ async fn await_first_metrics(raft: &Raft) -> Result<(), StartError> {
 async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
     // Before anything is opened: a newer format could be mistaken for corruption.
     check_supported(inner.cx.endpoint.local.feature_level(), inner.cx.config.limits.max_feature_level)?;
+    if inner.cx.endpoint.is_witness {
+        return open_witness(inner).await;
+    }
     repair::repair_recorded(&inner.cx).await?;
     for _ in 0..repair::REPAIRS_MAX {
-        let task_inner = inner.clone();
-        let opened = inner.transport.handle().spawn_blocking(move || open(&task_inner));
-        match opened.await.map_err(raft_error)? {
+        match open_in_background(inner).await {
             Err(
                 StartError::Store(corruption @ StoreError::Damaged { .. })
                 | StartError::Apply(ApplyError::Store(corruption @ StoreError::Damaged { .. })),
@@ -192,6 +201,23 @@ async fn open_repaired(inner: &Arc<Inner>) -> Result<Opened, StartError> {
             opened => return opened,
         }
     }
+    open_in_background(inner).await
+}
+
+/// Opens a witness, which discards a corrupt log instead of repairing it.
+async fn open_witness(inner: &Arc<Inner>) -> Result<Opened, StartError> {
+    let corruption = match inner.cx.files.corrupt_ranges().first() {
+        Some(range) => format!("log offsets {} to {} are corrupt", range.offset, range.end()),
+        None => match open_in_background(inner).await {
+            Err(error) if witness::reset::is_corruption(&inner.cx, &error) => error.to_string(),
+            opened => return opened,
+        },
+    };
+    witness::reset::discard(&inner.cx, &corruption).await?;
+    open_in_background(inner).await
+}
+
+async fn open_in_background(inner: &Arc<Inner>) -> Result<Opened, StartError> {
     let task_inner = inner.clone();
     inner.transport.handle().spawn_blocking(move || open(&task_inner)).await.map_err(raft_error)?
 }
@@ -216,7 +242,7 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         ("log.segment_size", inner.cx.config.segment_size, meta.segment_size),
         ("log.frame_limit", inner.cx.config.frame_limit.into(), meta.frame_limit.into()),
     ];
-    for (key, configured, used) in fixed.into_iter().filter(|(_, configured, used)| configured != used) {
+    for (key, configured, used) in fixed.into_iter().filter(|(_, set, used)| set != used && !meta.witness) {
         tracing::warn!(group = %inner.cx.config.group, configured, used, "{key} has no effect: it is fixed when a group is created");
     }
     if files.vote().is_none() {
@@ -233,7 +259,10 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         files: files.clone(),
         retention: inner.retention.clone(),
     };
-    let state = (inner.make_apply)(deps)?;
+    let state: Box<dyn Apply> = match inner.cx.endpoint.is_witness {
+        true => Box::new(WitnessState::open(deps, inner.cx.endpoint.replicated.clone())?),
+        false => (inner.make_apply)(deps)?,
+    };
     let group = &inner.cx.config.group;
     let level = AppliedLevel::load(&*state, limits.max_feature_level)?;
     let (apply, machine) = ApplyThread::start(group, state, level, log.watermark(), inner.cx.fatal.clone())

@@ -9,7 +9,7 @@ use mq_protocol::cluster as wire;
 use mq_store::{CorruptRange, GroupFiles, LogOffset, StoreError, commit_log};
 
 use crate::context::{Context, Peer};
-use crate::election::transfer::transfer_leadership;
+use crate::election::transfer::{transfer_leadership, transfer_through_witness};
 use crate::error::StartError;
 use crate::types::Raft;
 
@@ -44,13 +44,21 @@ pub(crate) async fn run(cx: &Context, raft: Option<Raft>) {
             corruption.reported.notified().await;
             continue;
         }
+        if cx.endpoint.is_witness {
+            if let Some(owner) = cx.endpoint.owner().filter(|_| raft.is_some()) {
+                // The start discards the log. It aborts this task, and reports its own failure.
+                cx.runtime.spawn(owner.restart(Box::new(|_| Ok(()))));
+            }
+            return std::future::pending().await;
+        }
         if cx.leadership.borrow().me {
             let first_attempt = corruption.waiting_for().is_none();
             if first_attempt {
                 tracing::warn!(%group, ranges, "local log is corrupt; transferring leadership");
             }
-            let until = tokio::time::Instant::now() + TRANSFER_TIMEOUT;
-            if let Err(error) = transfer_leadership(cx, None, until).await
+            let until = || tokio::time::Instant::now() + TRANSFER_TIMEOUT;
+            if let Err(error) = transfer_leadership(cx, None, until()).await
+                && (!cx.endpoint.local.has_witness() || transfer_through_witness(cx, until()).await.is_err())
                 && first_attempt
             {
                 tracing::warn!(%group, %error, "failed to transfer leadership");

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
-use mq_store::GroupFiles;
 use mq_store::commit_log::{CommitLog, FlushCallback, FrameKind, LogEntry};
 use mq_store::{EntryId, LogIndex, StoreError, seeded};
+use mq_store::{GroupFiles, GroupMeta};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
@@ -29,6 +29,7 @@ use crate::log::corruption::Corruption;
 use crate::log::hot_window::HotWindow;
 use crate::log::vote;
 use crate::types::{Entry, LogId, TypeConfig, Vote, entry_id, log_id};
+use crate::witness;
 
 /// Longest wait before a read of a corrupt range is retried.
 const REPAIR_POLL: Duration = Duration::from_millis(50);
@@ -44,6 +45,7 @@ pub(crate) struct LogStorage {
     fatal: FatalCell,
     corruption: Arc<Corruption>,
     read_bytes: usize,
+    is_witness: bool,
     shared: Arc<Shared>,
 }
 
@@ -65,7 +67,7 @@ impl LogStorage {
         limits: &Limits,
     ) -> Self {
         let Limits { read_bytes, ring_bytes, .. } = *limits;
-        let joined = files.meta().is_some_and(|meta| meta.joined);
+        let GroupMeta { joined, witness: is_witness, .. } = files.meta().unwrap_or_default();
         let vote = files.vote().as_ref().and_then(vote::from_record);
         let shared = Shared {
             vote: Mutex::new(vote),
@@ -73,7 +75,7 @@ impl LogStorage {
             joined: Mutex::new(joined),
             window: Mutex::new(HotWindow::new(ring_bytes / 2)),
         };
-        Self { log, files, clock, fatal, corruption, read_bytes, shared: Arc::new(shared) }
+        Self { log, files, clock, fatal, corruption, read_bytes, is_witness, shared: Arc::new(shared) }
     }
 
     /// Restores the group clock from the newest items frame.
@@ -140,7 +142,8 @@ impl LogStorage {
             Err(StoreError::Damaged { .. }) if self.corruption.wait_repaired(REPAIR_POLL).await => Vec::new(),
             Err(error) => return Err(self.fail(&error)),
         };
-        placed.into_iter().map(Entry::from_placed).collect::<Result<_, _>>().map_err(io::Error::other)
+        let decode = if self.is_witness { witness::entry::unwrap } else { Entry::from_placed };
+        placed.into_iter().map(decode).collect::<Result<_, _>>().map_err(io::Error::other)
     }
 
     /// Like [`Self::read`], but waits for a repair. Apply and startup cannot continue without the entries.
@@ -287,7 +290,8 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let frames: Vec<_> = entries.into_iter().map(Entry::into_append).collect();
+        let encode = if self.is_witness { witness::entry::wrap } else { std::convert::identity };
+        let frames: Vec<_> = entries.into_iter().map(Entry::into_append).map(encode).collect();
         self.persist_joined().await?;
         seeded::set_following(frames.iter().any(|frame| frame.expected_head_crc.is_some()));
         let times = frames.iter().map(|frame| &frame.entry).rev().find(|e| e.kind == FrameKind::Items);

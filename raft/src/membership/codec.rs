@@ -63,7 +63,7 @@ pub(crate) fn role_to_wire(role: Role) -> u32 {
     }
 }
 
-fn role_from_wire(role: u32) -> Result<Role, Malformed> {
+pub(crate) fn role_from_wire(role: u32) -> Result<Role, Malformed> {
     match role {
         1 => Ok(Role::Data),
         2 => Ok(Role::Witness),

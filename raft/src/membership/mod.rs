@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_protocol::cluster as wire;
-use mq_protocol::feature_level::from_wire;
+use mq_protocol::feature_level::{WITNESS, from_wire};
 use mq_store::LogIndex;
 use openraft::ChangeMembers;
 use openraft::Instant as _;
@@ -23,12 +23,13 @@ use openraft::entry::RaftPayload;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 
-use crate::config::{LATER_IDS, NodeId, Role};
+use crate::config::{LATER_IDS, NodeId, Role, check_witnesses};
 use crate::context::{Context, Running};
 use crate::endpoint::probe;
 use crate::error::{Lost, MemberError};
 use crate::network::local::Uuid;
 use crate::types::{LogId, Members, Node, Payload, Raft, TypeConfig};
+use crate::witness;
 
 /// Maximum number of members in a group, including learners.
 pub(crate) const MEMBERS_MAX: usize = 16;
@@ -129,7 +130,27 @@ impl LeaderView {
         if current < needed {
             return Err(MemberError::MajorityAtRisk { current, voters: voters.len(), needed });
         }
-        Members::new(vec![voters], nodes).map_err(|e| MemberError::Refused(e.to_string()))
+        let members = Members::new(vec![voters], nodes).map_err(|e| MemberError::Refused(e.to_string()))?;
+        self.check_copies(&members)?;
+        Ok(members)
+    }
+
+    /// Checks that the data voters of `members` hold what its witnesses do not.
+    fn check_copies(&self, members: &Members) -> Result<(), MemberError> {
+        let (witnesses, voters) = (witness::count(members), members.voter_ids().count());
+        check_witnesses(witnesses, voters).map_err(MemberError::Refused)?;
+        let data: Vec<_> = witness::data_voters(members).collect();
+        if witnesses == 0 || data.len() >= witness::data_voters(&self.members).count() {
+            return Ok(());
+        }
+        // A witness may have deleted entries because the leaving voter had them.
+        let current = data.iter().filter(|id| self.is_caught_up(**id)).count();
+        match data.len().min(voters / 2 + 1) {
+            needed if current < needed => Err(MemberError::Refused(format!(
+                "only {current} of the remaining data members are caught up; with a witness, {needed} must be"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the group is not full and that no live member has this name.
@@ -251,6 +272,14 @@ impl Reconfiguration<'_> {
         if view.members.get_node(&found.id).is_none() {
             view.check_addition(name)?;
         }
+        let role =
+            codec::role_from_wire(found.role).map_err(|error| MemberError::Refused(error.to_string()))?;
+        if role == Role::Witness && feature_level < WITNESS {
+            return Err(MemberError::Refused(format!(
+                "{name} is a witness, which needs feature level {WITNESS}; the group is at {feature_level} \
+                 (mqadmin feature-level raise)"
+            )));
+        }
         if found.id == 0 {
             let blank = self.await_write(deadline, running.raft.write_blank()).await?;
             let id = LATER_IDS + blank.0;
@@ -262,7 +291,7 @@ impl Reconfiguration<'_> {
             raft_address: raft_address.to_owned(),
             api_address,
             client_address,
-            role: Role::Data,
+            role,
             store_id,
             feature_level,
         };
@@ -510,6 +539,22 @@ mod tests {
         );
         let result = view(16).validate(Step::Add(1007, node("b4")));
         assert_eq!(result, Err(MemberError::TooMany { members: 16, limit: 16 }));
+    }
+
+    #[test]
+    fn a_witness_does_not_stand_in_for_a_data_member_that_is_down() {
+        let role = |id| if id == 4 { Role::Witness } else { Role::Data };
+        let nodes: BTreeMap<_, _> =
+            (1..=4).map(|id| (id, Node { role: role(id), ..Node::default() })).collect();
+        let mut view = view(4);
+        view.members = Members::new(vec![(1..=4).collect()], nodes).expect("valid");
+        assert!(view.validate(Step::Remove(3)).is_ok());
+        view.responsive.remove(&2);
+        for step in [Step::Remove(3), Step::Demote(3)] {
+            let error = view.validate(step).expect_err("member 1 would have the only copy").to_string();
+            assert!(error.contains("only 1 of the remaining data members"), "{error}");
+        }
+        assert!(view.validate(Step::Remove(2)).is_ok() && view.validate(Step::Remove(4)).is_ok());
     }
 
     #[test]

@@ -26,8 +26,8 @@ const BYTES_MAX: u64 = 1 << 20;
 /// Returns the member records that message headers are checked against.
 pub(crate) fn known_members(members: &Members) -> BTreeMap<NodeId, KnownMember> {
     let known = members.nodes().map(|(id, node)| {
-        let Node { node, raft_address, store_id, feature_level, .. } = node.clone();
-        (*id, KnownMember { node, raft_address, store_id, feature_level })
+        let Node { node, raft_address, store_id, feature_level, role, .. } = node.clone();
+        (*id, KnownMember { node, raft_address, store_id, feature_level, role })
     });
     known.collect()
 }

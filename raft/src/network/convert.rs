@@ -47,15 +47,18 @@ pub(crate) fn vote_from_wire(vote: Option<wire::Vote>) -> Result<Vote, Malformed
 
 fn entry_to_wire(entry: Entry) -> Result<wire::Entry, Malformed> {
     let Entry { log_id, payload, location } = entry;
-    let Location::Local { offset: _, head_crc } = location else {
-        return Err(Malformed(format!("entry {log_id}: not from the log")));
+    let head_crc = match (location, &payload) {
+        (Location::Local { offset: _, head_crc }, _) => Some(head_crc),
+        (Location::New, Payload::Blank) => None,
+        _ => return Err(Malformed(format!("entry {log_id}: not from the log"))),
     };
     let blank = wire::Entry {
         version: ENTRY_VERSION,
         kind: FrameKind::Blank as u32,
         term: log_id.leader_id.term,
         index: log_id.index,
-        head_crc,
+        head_crc: head_crc.unwrap_or_default(),
+        head_crc_unknown: head_crc.is_none(),
         body_crc: crc32c::crc32c(&[]),
         ..wire::Entry::default()
     };
@@ -84,6 +87,7 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, Malformed> {
         body,
         body_crc,
         head_crc,
+        head_crc_unknown,
     } = entry;
     let id = EntryId { term: Term(term), index: LogIndex(index) };
     if version != ENTRY_VERSION {
@@ -109,7 +113,8 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, Malformed> {
         body,
         body_crc,
     };
-    Entry::from_log_entry(entry, Location::Peer { head_crc })
+    let unknown = head_crc_unknown && kind == FrameKind::Blank;
+    Entry::from_log_entry(entry, if unknown { Location::New } else { Location::Peer { head_crc } })
 }
 
 pub(crate) fn append_to_wire(
@@ -126,6 +131,7 @@ pub(crate) fn append_to_wire(
         committed: opt_to_wire(leader_commit.as_ref()),
         lease_time: times.lease,
         previous_head_crc: None,
+        replicated: None,
         due_time: times.due,
     })
 }
@@ -140,6 +146,7 @@ pub(crate) fn append_from_wire(request: wire::AppendRequest) -> Result<AppendReq
         committed,
         lease_time: _,
         previous_head_crc: _,
+        replicated: _,
         due_time: _,
     } = request;
     Ok(AppendRequest {

@@ -10,7 +10,7 @@ use mq_protocol::feature_level::{BASE, from_wire};
 use mq_store::seeded::{self, Bug};
 use parking_lot::{Mutex, RwLock};
 
-use crate::config::NodeId;
+use crate::config::{NodeId, Role};
 use crate::error::IdentityMismatch;
 
 /// A rejection is logged again only after it has not occurred for this long.
@@ -39,6 +39,7 @@ pub(crate) struct KnownMember {
     pub raft_address: String,
     pub store_id: String,
     pub feature_level: u32,
+    pub role: Role,
 }
 
 /// How strictly the group UUID is compared.
@@ -96,6 +97,14 @@ impl Local {
         let mut members = self.members.read().clone();
         members.remove(&self.me());
         members
+    }
+
+    pub(crate) fn has_witness(&self) -> bool {
+        self.members.read().values().any(|known| known.role == Role::Witness)
+    }
+
+    pub(crate) fn is_witness(&self, member: NodeId) -> bool {
+        self.members.read().get(&member).is_some_and(|known| known.role == Role::Witness)
     }
 
     pub(crate) fn address_of(&self, member: NodeId) -> Option<String> {

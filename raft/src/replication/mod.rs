@@ -24,14 +24,14 @@ use tonic::{Code, Request, Status};
 use self::commit_pacing::pace_commits;
 use self::in_flight::InFlight;
 use self::revocable::revocable;
-use crate::config::NodeId;
+use crate::config::{NodeId, Role};
 use crate::endpoint::Endpoint;
 use crate::error::Malformed;
 use crate::network::convert;
 use crate::network::local::Uuid;
 use crate::network::peers::Peer;
 use crate::snapshot::pin::Pinned;
-use crate::snapshot::send::send_snapshot;
+use crate::snapshot::send::{Receiver, send_snapshot, skip_ahead};
 use crate::types::{
     AppendRequest, AppendResponse, AppendResult, Node, TypeConfig, VoteRequest, VoteResponse, entry_id,
 };
@@ -50,6 +50,7 @@ pub(crate) struct MemberClient {
     target: NodeId,
     /// The address when the client was created. A newer membership takes precedence.
     address: String,
+    to_witness: bool,
     purpose: Purpose,
 }
 
@@ -100,7 +101,7 @@ fn encode_append(
     // openraft reads the commit index after it has checked the vote. If leadership changed in between, a follower of the old
     // term would commit entries that the later term replaced.
     request.leader_commit.take_if(|commit| commit.leader_id.term > request.vote.leader_id.term);
-    let previous_head_crc = request.prev_log_id.and_then(|id| endpoint.log()?.cached_head_crc(entry_id(&id)));
+    let previous_head_crc = request.prev_log_id.and_then(|id| endpoint.cached_head_crc(entry_id(&id)));
     let request =
         convert::append_to_wire(request, endpoint.local.header(target), endpoint.clock.times_to_send())?;
     Ok(wire::AppendRequest { previous_head_crc, ..request })
@@ -114,13 +115,19 @@ fn is_behind_purge(endpoint: &Endpoint, request: &AppendRequest) -> bool {
 
 impl MemberClient {
     fn new(endpoint: &Arc<Endpoint>, target: NodeId, node: &Node, purpose: Purpose) -> Self {
-        Self { endpoint: endpoint.clone(), target, address: node.raft_address.clone(), purpose }
+        let (address, to_witness) = (node.raft_address.clone(), node.role == Role::Witness);
+        Self { endpoint: endpoint.clone(), target, address, to_witness, purpose }
     }
 
     fn peer(&self) -> RpcResult<Arc<Peer>> {
         // openraft keeps the same client when a member's address changes.
         let now = self.endpoint.local.address_of(self.target);
         self.endpoint.peers.get(now.as_ref().unwrap_or(&self.address)).map_err(unreachable)
+    }
+
+    fn receiver(&self) -> Receiver {
+        let peer = self.peer().map_err(|error| error.to_string());
+        Receiver { id: self.target, peer, is_witness: self.to_witness }
     }
 
     /// Sends a request with a timeout and verifies the identity in the response.
@@ -192,7 +199,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
 
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RpcResult<AppendResponse> {
         let mut control = self.peer()?.control();
-        let request = encode_append(&self.endpoint, self.target, rpc).map_err(network_error)?;
+        let mut request = encode_append(&self.endpoint, self.target, rpc).map_err(network_error)?;
+        if self.to_witness {
+            request.replicated = self.endpoint.replicated_index();
+        }
         let response = self
             .send_request(option.hard_ttl(), control.heartbeat(request), |response| response.header.as_ref())
             .await?;
@@ -229,8 +239,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let peer = self.peer().map_err(|error| error.to_string());
-        send_snapshot(&self.endpoint, self.target, peer, vote, snapshot.snapshot, cancel).await
+        send_snapshot(&self.endpoint, self.receiver(), vote, snapshot.snapshot, cancel).await
     }
 
     async fn transfer_leader(
@@ -262,6 +271,9 @@ impl MemberClient {
         let Some(first) = input.next().await else { return Ok(Box::pin(futures::stream::empty())) };
         if self.endpoint.is_closed() {
             return Err(unreachable("this node left the network of the group"));
+        }
+        if self.to_witness {
+            skip_ahead(&self.endpoint, self.receiver(), first.vote).await;
         }
         let input =
             Box::pin(pace_commits(futures::stream::iter([first]).chain(input), commit_pacing::INTERVAL));

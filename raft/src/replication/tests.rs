@@ -23,6 +23,7 @@ impl Fixture {
         let (leader, term) = cluster.leader().await;
         let follower = leader % 3 + 1;
         let client = MemberClient {
+            to_witness: false,
             endpoint: cluster.group(leader).inner.cx.endpoint.clone(),
             target: follower,
             address: cluster.address(follower),

@@ -11,6 +11,7 @@ use tonic::Status;
 use crate::endpoint::Endpoint;
 use crate::error::Fatal;
 use crate::types::{AppendRequest, entry_id};
+use crate::witness;
 
 /// Checks a request before Raft sees it. On a contradiction the group stops here, with its files unchanged.
 pub(super) async fn check(
@@ -27,7 +28,7 @@ pub(super) async fn check(
     let Some(vote) = cx.files.vote() else { return Ok(()) };
     let mut found = contradiction(request, vote, applied, |index| log.entry_id(index));
     if found.is_none() && request.vote.leader_id.term >= vote.term {
-        found = reused_id(request, previous_head_crc, &log).await;
+        found = reused_id(endpoint, request, previous_head_crc, &log).await;
     }
     let Some(found) = found else { return Ok(()) };
     let error = format!(
@@ -41,6 +42,7 @@ pub(super) async fn check(
 /// Compares the last entry of the request that the log already holds; the chain covers all earlier ones. Raft compares ids
 /// only, which suffices unless a restored member has led the same term twice.
 async fn reused_id(
+    endpoint: &Endpoint,
     request: &AppendRequest,
     previous_head_crc: Option<u32>,
     log: &CommitLog,
@@ -50,14 +52,15 @@ async fn reused_id(
         .map(|(id, head_crc)| (entry_id(&id), head_crc))
         .take_while(|(id, _)| log.entry_id(id.index) == Some(*id))
         .last()?;
-    let local = match log.cached_head_crc(id) {
+    let local = match endpoint.cached_head_crc(id) {
         Some(local) => local,
         // A heartbeat must not wait for the disk.
         None if request.entries.is_empty() => return None,
         None => {
             let log = log.clone();
             let read = tokio::task::spawn_blocking(move || log.read(id.index, LogIndex(id.index.0 + 1), 1));
-            read.await.ok()?.ok()?.pop().filter(|placed| placed.entry.term == id.term)?.head_crc
+            let placed = read.await.ok()?.ok()?.pop().filter(|placed| placed.entry.term == id.term)?;
+            if endpoint.is_witness { witness::entry::head_crc(&placed)? } else { placed.head_crc }
         }
     };
     let leader = request.vote.leader_id.voted_for;

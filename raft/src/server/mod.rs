@@ -8,6 +8,7 @@ pub(crate) mod transport;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::{Stream, StreamExt};
 use mq_protocol::cluster as wire;
@@ -15,6 +16,7 @@ use mq_protocol::cluster::raft_append_server::RaftAppend;
 use mq_protocol::cluster::raft_bulk_server::RaftBulk;
 use mq_protocol::cluster::raft_control_server::RaftControl;
 use mq_store::LogOffset;
+use mq_store::seeded::{self, Bug};
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -97,7 +99,10 @@ impl Handlers {
     async fn vote(&self, request: wire::VoteRequest, pre_vote: bool) -> RpcResult<wire::VoteResponse> {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
-        let request = convert::vote_request_from_wire(request).map_err(malformed)?;
+        let mut request = convert::vote_request_from_wire(request).map_err(malformed)?;
+        if seeded::has(Bug::WitnessVotesBlindly) && endpoint.is_witness {
+            request.last_log_id = request.last_log_id.max(endpoint.last());
+        }
         let allowed = endpoint.vote_guard.allows(request.last_log_id.as_ref().map(entry_id));
         let lost_synced = endpoint.vote_guard.lost_synced().map(|id| convert::log_id_to_wire(&log_id(id)));
         // A pre-vote changes nothing, so it also supplies the vote and the last log id for a rejection.
@@ -125,6 +130,7 @@ impl RaftBulk for Handlers {
     ) -> RpcResult<wire::FetchFramesResponse> {
         let wire::FetchFramesRequest { header, from: offset, max_bytes } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
+        require_data(&endpoint)?;
         let (log, files) = (endpoint.log(), owner(&endpoint)?.context().files.clone());
         if log.is_none() && endpoint.corruption.waiting_for().is_none() {
             return Err(Status::unavailable("the group is not running on this node"));
@@ -153,6 +159,7 @@ impl RaftBulk for Handlers {
     ) -> RpcResult<Self::OpenSnapshotStream> {
         let wire::OpenSnapshotRequest { header, offer } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
+        require_data(&endpoint)?;
         let group = owner(&endpoint)?;
         let expired = || Status::failed_precondition(format!("snapshot offer {offer} has expired"));
         let offer = match offer {
@@ -188,6 +195,13 @@ impl RaftBulk for Handlers {
     }
 }
 
+fn require_data(endpoint: &Endpoint) -> Result<(), Status> {
+    match endpoint.is_witness {
+        true => Err(Status::failed_precondition("this member is a witness, which keeps no copy of the data")),
+        false => Ok(()),
+    }
+}
+
 fn owner(endpoint: &Endpoint) -> Result<Arc<dyn Owner>, Status> {
     endpoint.owner().ok_or_else(|| stopped("the group is gone"))
 }
@@ -199,9 +213,11 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let times = LeaderTimes { lease: request.lease_time, due: request.due_time };
+        let replicated = request.replicated.unwrap_or(0);
         let request = decode_append(&endpoint, request).await?;
         let result = heartbeat::respond(&endpoint, &raft, request).await?;
         if result.is_ok() {
+            endpoint.replicated.store(replicated, Ordering::Release);
             endpoint.clock.observe_leader(times);
         }
         endpoint.faults.wait_for_link(from).await;
@@ -224,7 +240,10 @@ impl RaftControl for Handlers {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         let request = convert::transfer_from_wire(request).map_err(malformed)?;
-        if *request.to_node_id() == endpoint.local.me() && endpoint.is_ineligible() {
+        // A member that is out of capacity is still a better leader than a witness.
+        let unfit =
+            if endpoint.local.is_witness(from) { !endpoint.may_campaign() } else { endpoint.is_ineligible() };
+        if *request.to_node_id() == endpoint.local.me() && unfit {
             return Err(Status::failed_precondition(
                 "this member cannot lead: its log is not intact, or it is out of capacity or stopping",
             ));

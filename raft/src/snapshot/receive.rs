@@ -8,22 +8,24 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::Stream;
 use mq_protocol::cluster as wire;
 use mq_protocol::cluster::install_snapshot_event::End;
-use mq_store::snapshot::Staging;
-use mq_store::{EntryId, GroupFiles, StoreError};
+use mq_store::{CommitLog, EntryId, GroupFiles, StoreError};
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::fetch::{FetchError, Sender, fetch};
+use super::pin::stored_members;
 use super::progress::Progress;
 use crate::config::NodeId;
 use crate::context::{Owner, Running};
 use crate::network::convert;
 use crate::types::{Vote, entry_id};
+use crate::witness;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time to wait for a heartbeat to deliver the leader's vote. Afterwards the leader must retry.
@@ -86,7 +88,7 @@ async fn receive(
     progress: Arc<Progress>,
 ) -> Result<Received, Status> {
     let cx = owner.context();
-    let wire::InstallSnapshotRequest { header: _, vote, last, offer, raft_address } = request;
+    let wire::InstallSnapshotRequest { header: _, vote, last, offer, raft_address, membership } = request;
     let malformed = |error: crate::error::Malformed| Status::invalid_argument(error.to_string());
     let leader = convert::vote_from_wire(vote).map_err(malformed)?;
     let last = last.ok_or_else(|| Status::invalid_argument("a snapshot without a last entry"))?;
@@ -101,6 +103,9 @@ async fn receive(
     let Ok(mut retry_after) = cx.installing.try_lock() else {
         return Err(unavailable("this member is already receiving a snapshot"));
     };
+    if cx.endpoint.is_witness {
+        return skip_to(&owner, running, (last, membership), leader).await;
+    }
     if retry_after.is_some_and(|until| until > Instant::now()) {
         return Err(Status::resource_exhausted("a recent snapshot ran out of disk space"));
     }
@@ -124,7 +129,28 @@ async fn receive(
             return Err(unavailable(error));
         }
     };
-    install(&owner, running, staging, leader).await
+    let replace = move |files: &GroupFiles, log: &CommitLog| staging.install(log, files.vote());
+    install(&owner, running, last, leader, replace).await
+}
+
+/// Makes a witness continue after `last`, unless its log has that entry.
+async fn skip_to(
+    owner: &Arc<dyn Owner>,
+    running: Arc<Running>,
+    (last, membership): (EntryId, Bytes),
+    leader: Vote,
+) -> Result<Received, Status> {
+    stored_members(&membership).map_err(Status::invalid_argument)?;
+    let has_last = move |log: &CommitLog| log.entry_id(last.index) == Some(last);
+    if has_last(&running.log) && running.log.watermark().flushed() >= Some(last) {
+        return Ok(Received::Installed(leader));
+    }
+    // The entries after it may have been acknowledged. A stopped log is flushed.
+    let replace = move |files: &GroupFiles, log: &CommitLog| match has_last(log) {
+        true => Ok(()),
+        false => witness::reset::skip_to(files, last, &membership),
+    };
+    install(owner, running, last, leader, replace).await
 }
 
 fn applied(running: &Running) -> Option<EntryId> {
@@ -163,15 +189,15 @@ enum InstallOutcome {
 async fn install(
     owner: &Arc<dyn Owner>,
     running: Arc<Running>,
-    staging: Staging,
+    snapshot: EntryId,
     leader: Vote,
+    replace: impl FnOnce(&GroupFiles, &CommitLog) -> Result<(), StoreError> + Send + 'static,
 ) -> Result<Received, Status> {
     let (raft, log) = (running.raft.clone(), running.log.clone());
     drop(running);
     let change = Arc::new(Mutex::new(None));
     let slot = change.clone();
-    let replace = move |files: &GroupFiles| {
-        let snapshot = staging.manifest().snapshot;
+    let while_stopped = move |files: &GroupFiles| {
         let applied = raft.metrics().borrow_watched().last_applied;
         let vote = files.vote().as_ref().and_then(crate::log::vote::from_record);
         let outcome = match (applied, vote) {
@@ -179,7 +205,7 @@ async fn install(
             (_, Some(vote)) if vote > leader => InstallOutcome::HigherVote(vote),
             // Raft stopped before it saved the leader's vote.
             (_, vote) if vote != Some(leader) => InstallOutcome::VoteNotSaved,
-            _ => match staging.install(&log, files.vote()) {
+            _ => match replace(files, &log) {
                 Ok(()) => InstallOutcome::Installed,
                 // Nothing was changed, so the group continues with its old files.
                 Err(error)
@@ -194,7 +220,7 @@ async fn install(
         Ok(())
     };
     // Spawned, so that a cancelled request cannot leave the install half done.
-    let restarted = owner.context().runtime.spawn(owner.clone().restart(Box::new(replace))).await;
+    let restarted = owner.context().runtime.spawn(owner.clone().restart(Box::new(while_stopped))).await;
     restarted.map_err(unavailable)?.map_err(unavailable)?;
     let outcome = change.lock().take();
     match outcome {

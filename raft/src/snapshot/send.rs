@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures::StreamExt;
 use mq_protocol::cluster as wire;
 use mq_protocol::cluster::install_snapshot_event::End;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use tonic::Status;
 
-use super::offers::Offer;
 use super::pin::Pinned;
 use super::serve;
 use crate::config::NodeId;
@@ -23,20 +23,42 @@ use crate::types::{TypeConfig, Vote, log_id};
 
 /// Delay after a failed transfer, because starting one scans every queue file.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// Longest delay of a witness's replication by [`skip_ahead`].
+const SKIP_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Outcome = Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>>;
 
-/// Makes `target` install the pinned checkpoint and waits for the result.
+/// The member that needs a snapshot.
+pub(crate) struct Receiver {
+    pub id: NodeId,
+    pub peer: Result<Arc<Peer>, String>,
+    pub is_witness: bool,
+}
+
+/// Lets a witness whose log end is not known yet continue after the newest checkpoint, if the data members have that.
+/// A new witness would otherwise receive the whole log, only to delete it. After a failure it does.
+pub(crate) async fn skip_ahead(endpoint: &Arc<Endpoint>, witness: Receiver, vote: Vote) {
+    let Some(raft) = endpoint.raft().filter(|_| !endpoint.is_witness) else { return };
+    let matched =
+        raft.metrics().borrow_watched().replication.as_ref().and_then(|all| *all.get(&witness.id)?);
+    let pin = endpoint.checkpoints().filter(|_| matched.is_none()).and_then(|store| store.pin());
+    if let Some(pin) = pin.filter(|pin| Some(pin.applied.index.0) <= endpoint.replicated_index()) {
+        let sent = try_send(endpoint, witness, vote, Pinned(Arc::new(pin)));
+        drop(tokio::time::timeout(SKIP_TIMEOUT, sent).await);
+    }
+}
+
+/// Makes `receiver` install the pinned checkpoint and waits for the result.
 pub(crate) async fn send_snapshot(
     endpoint: &Arc<Endpoint>,
-    target: NodeId,
-    peer: Result<Arc<Peer>, String>,
+    receiver: Receiver,
     vote: Vote,
     snapshot: Pinned,
     cancel: impl Future<Output = ReplicationClosed>,
 ) -> Outcome {
     let result = async {
-        let result = try_send(endpoint, target, peer, vote, snapshot).await;
+        let target = receiver.id;
+        let result = try_send(endpoint, receiver, vote, snapshot).await;
         if let Err(reason) = &result {
             tracing::warn!(group = %endpoint.local.group, target, %reason, "failed to send a snapshot");
             tokio::time::sleep(RETRY_BACKOFF).await;
@@ -71,18 +93,45 @@ impl From<Status> for SendError {
 
 async fn try_send(
     endpoint: &Arc<Endpoint>,
-    target: NodeId,
-    peer: Result<Arc<Peer>, String>,
+    Receiver { id: target, peer, is_witness }: Receiver,
     vote: Vote,
     Pinned(pin): Pinned,
 ) -> Result<Vote, SendError> {
+    if endpoint.is_witness {
+        return Err(SendError::Broken("a witness has no snapshot; waiting for a data member to lead".into()));
+    }
     let peer = peer.map_err(SendError::Unreachable)?;
     let owner = endpoint.owner().ok_or_else(|| SendError::Broken("the group is stopping".into()))?;
     let cx = owner.context();
+    let me = cx.config.me().map_err(|error| SendError::Broken(error.to_string()))?;
+    let (snapshot, group) = (pin.applied, &endpoint.local.group);
+    let request = wire::InstallSnapshotRequest {
+        header: Some(endpoint.local.header(target)),
+        vote: Some(convert::vote_to_wire(&vote)),
+        last: Some(convert::log_id_to_wire(&log_id(snapshot))),
+        raft_address: me.raft_address.clone(),
+        ..wire::InstallSnapshotRequest::default()
+    };
+    if is_witness {
+        // A voter that lacks an entry did not help to commit it. A learner may be about to replace one that did.
+        let is_voter = endpoint.raft().is_some_and(|raft| raft.voter_ids().any(|id| id == target));
+        if !is_voter && Some(snapshot.index.0) > endpoint.replicated_index() {
+            return Err(SendError::Broken(format!("too few data members have entry {snapshot}")));
+        }
+        let membership = pin.membership.clone().into();
+        return install(cx, target, &peer, wire::InstallSnapshotRequest { membership, ..request }).await;
+    }
     let offer = serve::offer(cx, target, pin).await?;
-    let installed = install(cx, target, &peer, vote, &offer).await;
+    tracing::info!(%group, target, %snapshot, "sending a snapshot");
+    let request = wire::InstallSnapshotRequest { offer: offer.number, ..request };
+    let installed = install(cx, target, &peer, request).await;
     match &installed {
-        Ok(_) => offer.done(),
+        Ok(theirs) => {
+            if *theirs == vote {
+                tracing::info!(%group, target, %snapshot, "follower installed the snapshot");
+            }
+            offer.done();
+        }
         Err(_) => offer.expire(),
     }
     installed
@@ -92,20 +141,9 @@ async fn install(
     cx: &Context,
     target: NodeId,
     peer: &Peer,
-    vote: Vote,
-    offer: &Offer,
+    request: wire::InstallSnapshotRequest,
 ) -> Result<Vote, SendError> {
     let endpoint = &cx.endpoint;
-    let me = cx.config.me().map_err(|error| SendError::Broken(error.to_string()))?;
-    let snapshot = offer.manifest.snapshot;
-    let request = wire::InstallSnapshotRequest {
-        header: Some(endpoint.local.header(target)),
-        vote: Some(convert::vote_to_wire(&vote)),
-        last: Some(convert::log_id_to_wire(&log_id(snapshot))),
-        offer: offer.number,
-        raft_address: me.raft_address.clone(),
-    };
-    tracing::info!(group = %cx.config.group, target, %snapshot, "sending a snapshot");
     let mut bulk = peer.bulk();
     let opened = async {
         endpoint.faults.wait_for_link(target).await;
@@ -119,14 +157,7 @@ async fn install(
         progress.set(bytes, of);
         let checked = endpoint.local.check_response(header.as_ref(), target, Uuid::Equal);
         checked.map_err(|mismatch| SendError::Unreachable(mismatch.to_string()))?;
-        let vote = match end {
-            None => continue,
-            Some(End::Installed(vote)) => {
-                tracing::info!(group = %cx.config.group, target, %snapshot, "follower installed the snapshot");
-                vote
-            }
-            Some(End::HigherVote(vote)) => vote,
-        };
+        let Some(End::Installed(vote) | End::HigherVote(vote)) = end else { continue };
         return convert::vote_from_wire(Some(vote)).map_err(|error| SendError::Broken(error.to_string()));
     }
     Err(SendError::Broken(format!("node {target} closed the stream")))

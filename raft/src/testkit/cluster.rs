@@ -104,11 +104,33 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Creates and starts the data members 1 and 2 and the witness 3, and waits for a ready leader.
+    ///
+    /// # Errors
+    /// A member does not start.
+    pub async fn pair(root: PathBuf, options: Options) -> Result<Self, StartError> {
+        let mut cluster = Self::new(3, root, options).await?;
+        for id in 1..=3 {
+            cluster.members[Self::position(id)].config.members[2].role = Role::Witness;
+            cluster.start(id).await?;
+        }
+        cluster.leader().await;
+        Ok(cluster)
+    }
+
     /// Starts a node that waits to be added. Returns its number in this cluster, which is not its node id.
     ///
     /// # Errors
     /// The node fails to start.
     pub async fn joining(&mut self) -> Result<u64, StartError> {
+        self.joining_as(Role::Data).await
+    }
+
+    /// Like [`Self::joining`], with a role.
+    ///
+    /// # Errors
+    /// The node fails to start.
+    pub async fn joining_as(&mut self, role: Role) -> Result<u64, StartError> {
         let number = self.members.len() as u64 + 1;
         let transport = Transport::bind(&format!("127.0.0.1:{}", free_ports::<1>()[0])).await?;
         let template = self.members[0].config.clone();
@@ -118,7 +140,7 @@ impl Cluster {
             raft_address: transport.local_addr().to_string(),
             api_address: format!("api-{number}"),
             client_address: format!("client-{number}"),
-            role: Role::Data,
+            role,
         };
         let root =
             template.dir.parent().and_then(std::path::Path::parent).unwrap_or(&template.dir).to_owned();
@@ -345,13 +367,14 @@ impl Cluster {
         }
     }
 
-    /// Waits until every running member has applied entry `index`.
+    /// Waits until every running data member has applied entry `index`.
     ///
     /// # Panics
     /// That takes more than ten seconds.
     pub async fn applied(&self, index: u64) {
         let deadline = Instant::now() + Duration::from_secs(10);
-        let running: Vec<_> = self.members.iter().filter(|m| m.group.is_some()).collect();
+        let running: Vec<_> =
+            self.members.iter().filter(|m| m.group.is_some() && !m.config.is_witness()).collect();
         while !running.iter().all(|m| m.applied.applied().is_some_and(|id| id.index.0 >= index)) {
             let at: Vec<_> = running.iter().map(|m| m.applied.applied()).collect();
             assert!(Instant::now() < deadline, "entry {index} is not applied everywhere: {at:?}");

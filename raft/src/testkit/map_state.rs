@@ -56,7 +56,9 @@ impl AppliedLog {
         self.shared.lock().items.extend(items);
     }
 
-    pub(crate) fn count(&self) -> usize {
+    /// Returns the number of applied items.
+    #[must_use]
+    pub fn count(&self) -> usize {
         self.shared.lock().items.len()
     }
 

@@ -30,3 +30,5 @@ mod snapshots;
 mod storage_suite;
 mod support;
 mod three_nodes;
+mod witness;
+mod witness_fixture;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 
 use super::WRITE_BATCH_MAX;
-use super::entry::{AppendEntry, CommitLogConfig, Covered, FlushCallback, RecoveryReport};
+use super::entry::{AppendEntry, CommitLogConfig, Covered, FlushCallback, PlacedEntry, RecoveryReport};
 use super::recover::{Recovered, recover};
 use super::tail::{Tail, Work};
 use super::watermark::{FlushedWatermark, Watermark};
@@ -242,6 +242,27 @@ impl CommitLog {
             return Some(tail.chain);
         }
         tail.ring.get(id.index).filter(|placed| placed.entry.term == id.term).map(|placed| placed.head_crc)
+    }
+
+    /// Returns the entry at `index` if it is in memory.
+    #[must_use]
+    pub fn cached(&self, index: LogIndex) -> Option<PlacedEntry> {
+        self.shared().tail.lock().ring.get(index).cloned()
+    }
+
+    /// Returns the offset of an entry, or of a nearby earlier one in its segment. Does no I/O.
+    #[must_use]
+    pub fn offset_near(&self, index: LogIndex) -> Option<LogOffset> {
+        let tail = self.shared().tail.lock();
+        tail.index.id(index)?;
+        tail.index.start(index).or_else(|| Some(tail.index.unknown_from(index)?.1))
+    }
+
+    /// Returns the first entry of the segment that contains `offset`.
+    #[must_use]
+    pub fn first_in_segment(&self, offset: LogOffset) -> Option<EntryId> {
+        let base = LogOffset(offset.0 - offset.0 % self.shared().config.segment_size);
+        Some(self.shared().tail.lock().index.segment(base)?.0)
     }
 
     /// Returns the first unpurged entry.

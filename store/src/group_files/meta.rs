@@ -1,7 +1,7 @@
 //! A member's identity and log metadata, stored in `raft/meta`.
 //!
 //! ```text
-//!  version u16 = 2
+//!  version u16 = 2, or 3 on a witness
 //!  cluster, group, group_uuid, store_id, node  each: length u16, UTF-8
 //!  members                                     count u16, each as above
 //!  segment_size u64 · frame_limit u32 · node_id u64 · joined u8
@@ -22,6 +22,8 @@ use crate::{EntryId, LogOffset, StoreError};
 use bytes::{Buf, TryGetError};
 
 const VERSION: u16 = 2;
+/// The layout is the same. A release that knows no witnesses rejects the record instead of serving from their logs.
+const WITNESS_VERSION: u16 = 3;
 
 /// An in-progress change to the log's files, which recovery completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +108,8 @@ pub struct GroupMeta {
     pub damage: Vec<CorruptRange>,
     /// Set by recovery; the log's owner clears it once the entries are restored or known to be uncommitted.
     pub lost_tail: Option<LostTail>,
+    /// The directory belongs to a witness. Its segment size and frame limit are its own, not the group's.
+    pub witness: bool,
 }
 
 impl GroupMeta {
@@ -127,8 +131,9 @@ impl GroupMeta {
             intent,
             damage,
             lost_tail,
+            witness,
         } = self;
-        let mut out = VERSION.to_le_bytes().to_vec();
+        let mut out = if *witness { WITNESS_VERSION } else { VERSION }.to_le_bytes().to_vec();
         for text in [cluster, group, group_uuid, store_id, node] {
             put_text(&mut out, text)?;
         }
@@ -161,7 +166,7 @@ impl GroupMeta {
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let buf = &mut bytes;
         let version = buf.try_get_u16_le()?;
-        if version != VERSION {
+        if version != VERSION && version != WITNESS_VERSION {
             return Err(DecodeError::Invalid(format!("meta version {version}")));
         }
         let [cluster, group, group_uuid, store_id, node] =
@@ -187,6 +192,7 @@ impl GroupMeta {
                 true => None,
                 false => Some(LostTail { upto: get_id(buf)?, synced: get_optional_id(buf)? }),
             },
+            witness: version == WITNESS_VERSION,
         };
         if !buf.is_empty() {
             return Err(DecodeError::Invalid(format!("{} trailing bytes", buf.len())));
@@ -317,6 +323,7 @@ mod tests {
             }),
             damage: vec![CorruptRange { offset: LogOffset(24), len: 8, chain_before: 1, chain_after: 2 }],
             lost_tail: None,
+            witness: true,
         };
         let install = Install {
             snapshot: EntryId::new(7, 90),

@@ -1,0 +1,284 @@
+//! A pair of data members with a witness.
+
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use mq_raft::testkit::{Cluster, Options};
+use mq_raft::{CapacityCheck, CapacityExceeded, Limits, MemberError, Role, StartError, TransferError};
+use mq_store::{CommitLog, LogIndex};
+use tempfile::TempDir;
+
+use super::purge::{fill, options, wait_for_log_start};
+use super::snapshots::{SEGMENT, until, wait_caught_up};
+use super::support::soon;
+
+const WITNESS: u64 = 3;
+
+async fn pair_with(options: Options) -> (TempDir, Cluster) {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let cluster = Cluster::pair(dir.path().to_path_buf(), options).await.expect("a pair");
+    (dir, cluster)
+}
+
+async fn pair() -> (TempDir, Cluster) {
+    pair_with(options()).await
+}
+
+/// Returns the master and the slave.
+async fn roles(cluster: &Cluster) -> (u64, u64) {
+    let (master, _) = cluster.leader().await;
+    (master, 3 - master)
+}
+
+fn log(cluster: &Cluster, id: u64) -> Option<CommitLog> {
+    cluster.group(id).log()
+}
+
+fn stored_bytes(cluster: &Cluster, id: u64) -> u64 {
+    log(cluster, id).map_or(u64::MAX, |log| log.end().0 - log.physical_start().0)
+}
+
+async fn wait_flushed(cluster: &Cluster, id: u64, index: u64) {
+    let flushed = || {
+        let status = cluster.group(id).status();
+        status.flushed >= Some(LogIndex(index)) && status.waiting_for.is_empty() && !status.members.is_empty()
+    };
+    until(&format!("member {id} has flushed entry {index}"), 20, flushed).await;
+}
+
+/// Commits `count` items without the slave, kills the master, and asserts that the slave takes over with all of them.
+async fn fail_over_to_lagging_slave(cluster: &mut Cluster, count: u32) {
+    let (master, slave) = roles(cluster).await;
+    cluster.kill(slave).await;
+    let last = fill(cluster, "only on the master and the witness", count).await;
+    let (items, term) = (cluster.member(master).applied.count(), cluster.leader().await.1);
+    cluster.kill(master).await;
+    cluster.start(slave).await.expect("restarts");
+    assert_eq!(cluster.leader_after(term).await.0, slave);
+    wait_caught_up(cluster, slave, last).await;
+    assert_eq!(cluster.member(slave).applied.count(), items);
+    let last = fill(cluster, "after", 3).await;
+    cluster.start(master).await.expect("restarts");
+    wait_caught_up(cluster, master, last).await;
+    let chain = |id| log(cluster, id).map(|log| log.chain_at_end());
+    until("the data members have the same log", 10, || chain(master) == chain(slave)).await;
+    assert!(cluster.members.iter().all(|member| member.fatal.lock().is_none()));
+}
+
+/// Adds the waiting `node` as a voter and removes `old`.
+async fn replace(cluster: &Cluster, old: u64, node: u64) {
+    let leader = cluster.group(cluster.leader().await.0);
+    let id = leader.add_learner(&format!("b{node}"), &cluster.address(node), soon()).await.expect("added").id;
+    let last = leader.status().last.expect("entries").0;
+    wait_flushed(cluster, node, last).await;
+    let deadline = soon();
+    while let Err(error) = leader.promote(id, deadline).await {
+        assert!(std::time::Instant::now() < deadline, "{error}");
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    leader.remove(old, soon()).await.expect("removed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_one_member_may_fail() {
+    let (_dir, mut cluster) = pair().await;
+    for victim in [WITNESS, 1, 2, 1] {
+        cluster.kill(victim).await;
+        let last = fill(&cluster, "while one is down", 5).await;
+        cluster.start(victim).await.expect("restarts");
+        wait_flushed(&cluster, victim, last).await;
+    }
+    let last = fill(&cluster, "end", 1).await;
+    for id in [1, 2] {
+        wait_caught_up(&cluster, id, last).await;
+        assert!(cluster.member(id).applied.count() >= 21);
+    }
+    assert_eq!(cluster.member(WITNESS).applied.count(), 0, "a witness applies nothing");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_witness_keeps_exactly_what_the_slave_lacks() {
+    let (_dir, mut cluster) = pair().await;
+    fill(&cluster, "on both", 200).await;
+    until("the witness deletes its log", 20, || stored_bytes(&cluster, WITNESS) < 4 * SEGMENT).await;
+    assert_eq!(log(&cluster, 1).expect("runs").physical_start().0, 0, "the data members keep theirs");
+    // Far more than the witness would keep otherwise.
+    fail_over_to_lagging_slave(&mut cluster, 200).await;
+    until("the witness deletes its log again", 20, || stored_bytes(&cluster, WITNESS) < 4 * SEGMENT).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_the_witness_acknowledged_survives_its_power_cut() {
+    let fs = mq_store::fs::CrashingFs::new();
+    let os = || Arc::new(mq_store::OsFileSystem) as _;
+    let file_systems = vec![os(), os(), Arc::new(fs.clone()) as _];
+    let (_dir, mut cluster) = pair_with(Options { file_systems, ..options() }).await;
+    let (master, slave) = roles(&cluster).await;
+    cluster.kill(slave).await;
+    let last = fill(&cluster, "a", 40).await;
+    cluster.set_file_system(WITNESS, Arc::new(fs.power_cut(7)));
+    cluster.kill(master).await;
+    cluster.kill(WITNESS).await;
+    for id in [slave, WITNESS] {
+        cluster.start(id).await.expect("restarts");
+    }
+    wait_caught_up(&cluster, slave, last).await;
+    assert_eq!(cluster.member(slave).applied.count(), cluster.member(master).applied.count());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_witness_starts_near_the_end_of_the_log() {
+    let (_dir, mut cluster) = pair().await;
+    fill(&cluster, "old", 100).await;
+    cluster.kill(WITNESS).await;
+    let node = cluster.joining_as(Role::Witness).await.expect("starts");
+    replace(&cluster, WITNESS, node).await;
+    let received = log(&cluster, node).expect("runs").end().0;
+    assert!(received < SEGMENT, "the witness received {received} bytes");
+    cluster.kill(node).await;
+    cluster.start(node).await.expect("restarts");
+    fail_over_to_lagging_slave(&mut cluster, 20).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_witness_receives_the_entries_that_the_slave_lacks() {
+    let (_dir, mut cluster) = pair().await;
+    let (master, slave) = roles(&cluster).await;
+    cluster.kill(slave).await;
+    let last = fill(&cluster, "a", 50).await;
+    let node = cluster.joining_as(Role::Witness).await.expect("starts");
+    replace(&cluster, WITNESS, node).await;
+    cluster.kill(WITNESS).await;
+    wait_flushed(&cluster, node, cluster.group(master).status().last.expect("entries").0).await;
+    cluster.kill(master).await;
+    cluster.start(slave).await.expect("restarts");
+    wait_caught_up(&cluster, slave, last).await;
+    assert_eq!(cluster.member(slave).applied.count(), cluster.member(master).applied.count());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_that_needs_purged_entries_continues_after_them() {
+    let (_dir, mut cluster) = pair().await;
+    fill(&cluster, "before", 5).await;
+    cluster.kill(WITNESS).await;
+    let last = fill(&cluster, "while", 100).await;
+    for id in [1, 2] {
+        cluster.raise_floor(id, u64::MAX, 2 * SEGMENT);
+        wait_for_log_start(&cluster, id, 2 * SEGMENT).await;
+    }
+    cluster.start(WITNESS).await.expect("restarts");
+    wait_flushed(&cluster, WITNESS, last).await;
+    fail_over_to_lagging_slave(&mut cluster, 20).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() {
+    let (_dir, mut cluster) = pair().await;
+    let (master, slave) = roles(&cluster).await;
+    cluster.kill(slave).await;
+    let last = fill(&cluster, "a", 10).await;
+    cluster.kill(WITNESS).await;
+    cluster.kill(master).await;
+    let segment = cluster.member(WITNESS).config.dir.join("commitlog").join(format!("{:020}", 0));
+    let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("the first segment");
+    file.write_all_at(&[0xAA; 64], 0).expect("written");
+    let corrupt = std::fs::read(&segment).expect("readable");
+    for id in [slave, WITNESS] {
+        cluster.start(id).await.expect("starts");
+    }
+    until("the witness waits", 10, || cluster.group(WITNESS).status().waiting_for.contains("corrupt")).await;
+    assert!(cluster.views().iter().all(|(_, view)| !view.me), "the slave lacks committed entries");
+    assert_eq!(std::fs::read(&segment).expect("readable"), corrupt);
+    cluster.start(master).await.expect("restarts");
+    wait_flushed(&cluster, WITNESS, last).await;
+    wait_caught_up(&cluster, slave, last).await;
+    fail_over_to_lagging_slave(&mut cluster, 10).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_witness_stops_writes_and_keeps_what_the_slave_lacks() {
+    struct Full;
+    impl CapacityCheck for Full {
+        fn propose(&self) -> Result<(), CapacityExceeded> {
+            self.append()
+        }
+        fn append(&self) -> Result<(), CapacityExceeded> {
+            CapacityExceeded::unless_free(1, 0)
+        }
+    }
+    let (_dir, mut cluster) = pair().await;
+    let (master, slave) = roles(&cluster).await;
+    cluster.kill(slave).await;
+    fill(&cluster, "a", 50).await;
+    cluster.group(WITNESS).set_capacity_check(Arc::new(Full));
+    assert!(cluster.group(WITNESS).status().waiting_for.starts_with("disk space"));
+    let (item, term) = (mq_store::EncodedItem::new(1, 0, 1, &[b"x"]), cluster.leader().await.1);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_millis(500);
+    cluster.group(master).propose(term, vec![item], deadline).await.expect_err("there is no second copy");
+    cluster.kill(master).await;
+    cluster.start(slave).await.expect("restarts");
+    until("the slave has every item", 20, || cluster.member(slave).applied.count() == 50).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pair_grows_to_three_replicas() {
+    let (_dir, mut cluster) = pair().await;
+    fill(&cluster, "a", 30).await;
+    let node = cluster.joining().await.expect("starts");
+    replace(&cluster, WITNESS, node).await;
+    let (master, _) = roles(&cluster).await;
+    cluster.kill(WITNESS).await;
+    cluster.kill(master).await;
+    fill(&cluster, "b", 1).await;
+    assert!(cluster.member(node).applied.count() >= 31);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_is_neither_a_transfer_target_nor_a_data_member_nor_a_majority() {
+    let (_dir, mut cluster) = pair().await;
+    let last = fill(&cluster, "a", 1).await;
+    wait_flushed(&cluster, WITNESS, last).await;
+    let (master, slave) = roles(&cluster).await;
+    let error = cluster.group(master).transfer_leadership(Some(WITNESS), soon()).await.expect_err("rejected");
+    assert!(matches!(&error, TransferError::NoTarget(text) if text.contains("witness")), "{error}");
+
+    cluster.group(master).remove(slave, soon()).await.expect("removed");
+    let node = cluster.joining_as(Role::Witness).await.expect("starts");
+    let added = cluster.group(master).add_learner("b4", &cluster.address(node), soon()).await.expect("added");
+    wait_flushed(&cluster, node, added.index.0).await;
+    let error = loop {
+        match cluster.group(master).promote(added.id, soon()).await.expect_err("rejected") {
+            MemberError::TargetSilent { .. } => tokio::task::yield_now().await,
+            error => break error,
+        }
+    };
+    assert!(error.to_string().contains("2 of 3 voters would be witnesses"), "{error}");
+
+    cluster.kill(WITNESS).await;
+    cluster.members[2].config.members[2].role = Role::Data;
+    let error = cluster.start(WITNESS).await.expect_err("rejected");
+    assert!(matches!(&error, StartError::Identity(mismatch) if mismatch.what == "role"), "{error}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_needs_its_feature_level() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let limits = Limits { max_feature_level: mq_protocol::feature_level::WITNESS - 1, ..Limits::default() };
+    let options = Options { limits, ..options() };
+    let mut cluster = Cluster::started(2, dir.path().to_path_buf(), options).await.expect("two members");
+    let node = cluster.joining_as(Role::Witness).await.expect("starts");
+    let leader = cluster.group(cluster.leader().await.0);
+    let error = leader.add_learner("b3", &cluster.address(node), soon()).await.expect_err("rejected");
+    assert!(error.to_string().contains("needs feature level 5"), "{error}");
+    cluster.stop().await;
+}
