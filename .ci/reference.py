@@ -106,6 +106,8 @@ def settings(source: str, struct: str, prefix: str = "") -> Iterator[tuple[str, 
     field = r"((?:^ {4}///.*\n)*)(?:^ {4}#\[.*\n)*^ {4}pub(?:\(\w+\))? (\w+): (.*),$"
     for comment, name, rust_type in re.findall(field, body, re.MULTILINE):
         inner = re.findall(r"\w+", rust_type)[-1]
+        if table_type := re.search(r'try_from = "(\w+)".*\npub struct %s ' % inner, source):
+            inner = table_type[1]
         description = re.sub(r"\[(`[^`]+`)\](\([^)]*\))?", r"\1", " ".join(comment.replace("///", "").split()))
         is_list = rust_type.startswith("Vec<")
         is_section = re.search(pattern % inner, source, re.DOTALL) is not None

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Three name servers (n1 n2 n3) and three brokers (b1 b2 b3) on this machine.
+# Three name servers (n1 n2 n3) and three brokers (b1 b2 b3) on this machine; with --pair, two brokers and a witness.
 #
 #   deploy/cluster.sh up                        write settings, start, wait for leaders, print the table
 #   deploy/cluster.sh prepare                   write settings only
@@ -9,7 +9,8 @@
 #   deploy/cluster.sh restart NODE|all          TERM, then start
 #   deploy/cluster.sh rolling-restart           all nodes, one by one, leaders last; waits until each is in sync
 #   deploy/cluster.sh add-node NODE             start a new name server (n4 ...) or broker (b4 ...), add it to its groups,
-#                                               and promote it to voter once it has caught up
+#                                               and promote it to voter once it has caught up; in a pair, a new broker
+#                                               (b3 ...) replaces the witness
 #   deploy/cluster.sh replace-node OLD [NEW]    NEW takes the place of OLD, which is stopped then; without NEW: OLD itself
 #                                               comes back with an empty data directory and a new id
 #   deploy/cluster.sh add-group NAME            add a broker group to every broker, with a rolling restart
@@ -24,6 +25,7 @@
 #          --port-base N    first of 120 ports, or "auto" for a free range (default: RocketMQ's ports, + 1000 per node)
 #          --timers NAME    lan (default), wan (for long round trips) or test (wider, for loaded machines)
 #          --groups N|A,B   number (1 to 26) or names of the broker groups; every broker is a member of each (default broker-a)
+#          --pair           every broker group is a master/slave pair on b1 and b2, with its witness on n3
 #          --hosts PATTERN  host name under which the nodes are known, such as localhost; % stands for the node's number
 #          --set KEY=VALUE  an extra setting of the brokers; may be repeated
 #          --network A.B.C  node i listens on A.B.C.i instead of 127.0.0.1; needs --port-base with a number
@@ -41,6 +43,8 @@ readonly CLUSTER=local
 BROKER_GROUPS=broker-a
 # The nodes, kept in the directory: some may come and go. The first ones of a group are its members at its birth.
 NAME_NODES="n1 n2 n3" BROKER_NODES="b1 b2 b3" GATEWAY_NODES=""
+# The name server that hosts the witness of every broker group, if they are pairs.
+WITNESS_NODE=""
 # Every broker group that the cluster ever had. Its position here decides its remoting port, which is never reused.
 PORT_GROUPS=""
 readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
@@ -49,11 +53,11 @@ readonly LAG_MAX=64
 
 dir=./cluster-data port_base="" timers="" bin="" network="" enter="" groups="" hosts="" wait_s=60
 sets=() given=" " retired=" "
-json=false hold=false follow=false purge=false signal=KILL file=""
+json=false pair_layout=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,37s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+usage() { sed -n '2,39s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
 
 # ---- processes -------------------------------------------------------------------------------------------
 
@@ -176,7 +180,7 @@ free_port_base() {
 # Settings of a node; `true` behind it: one that waits to be added. It lists the others, too: if it is ever started with an
 # empty directory and without `join`, they tell it that it was wiped, and it forms no group of its own.
 name_settings() {
-  local n separator="" listed=$NAME_NODES
+  local n group separator="" listed=$NAME_NODES
   case " $listed " in *" $1 "*) ;; *) listed+=" $1" ;; esac
   printf 'cluster = "%s"\nnode = "%s"\ndata = "%s"\n' "$CLUSTER" "$1" "$dir/$1/data"
   printf 'api_listen = "%s"\nraft_listen = "%s"\nmetrics_listen = "%s"\njoin = %s\n\n' \
@@ -186,7 +190,12 @@ name_settings() {
     printf '%s\n  { node = "%s", raft = "%s", api = "%s" }' "$separator" "$n" "$(address "$n" raft)" "$(address "$n" api)"
     separator=,
   done
-  printf ',\n]\n\n[timers]\nprofile = "%s"\n' "$TIMERS"
+  printf ',\n]\n\n'
+  if [ "$1" = "$WITNESS_NODE" ]; then
+    # shellcheck disable=SC2086 # a list of words
+    for group in $(live_groups); do group_settings "$group" $BROKER_NODES; done
+  fi
+  printf '[timers]\nprofile = "%s"\n' "$TIMERS"
 }
 
 # group_settings GROUP NODE...
@@ -197,6 +206,10 @@ group_settings() {
     printf '  { node = "%s", raft = "%s", api = "%s", client = "%s" },\n' "$b" \
       "$(address "$b" raft)" "$(address "$b" api)" "$(address "$b" client)"
   done
+  if [ -n "$WITNESS_NODE" ]; then
+    printf '  { node = "%s", raft = "%s", api = "%s", witness = true },\n' "$WITNESS_NODE" \
+      "$(address "$WITNESS_NODE" raft)" "$(address "$WITNESS_NODE" api)"
+  fi
   printf ']\n\n'
 }
 
@@ -241,6 +254,7 @@ create() {
   dir=$(cd "$dir" && pwd)
   PORT_BASE=$port_base TIMERS=${timers:-lan} NETWORK=$network ENTER=$enter HOSTS=$hosts BROKER_GROUPS=${groups:-$BROKER_GROUPS}
   if [ "$PORT_BASE" = auto ]; then PORT_BASE=$(free_port_base); fi
+  if $pair_layout; then BROKER_NODES="b1 b2" WITNESS_NODE=n3; fi
   for node in $NAME_NODES $BROKER_NODES; do mkdir -p "$dir/$node"; done
   for node in $NAME_NODES; do name_settings "$node" >"$dir/$node/config.toml"; done
   for node in $BROKER_NODES; do broker_settings "$node" >"$dir/$node/config.toml"; done
@@ -252,7 +266,7 @@ create() {
 keep() {
   {
     printf 'NAME_NODES=%q\nBROKER_NODES=%q\nBROKER_GROUPS=%q\nHOSTS=%q\n' "$NAME_NODES" "$BROKER_NODES" "$BROKER_GROUPS" "${HOSTS:-}"
-    printf 'GATEWAY_NODES=%q\nPORT_GROUPS=%q\n' "$GATEWAY_NODES" "$PORT_GROUPS"
+    printf 'GATEWAY_NODES=%q\nWITNESS_NODE=%q\nPORT_GROUPS=%q\n' "$GATEWAY_NODES" "$WITNESS_NODE" "$PORT_GROUPS"
     printf 'PORT_BASE=%q\nTIMERS=%q\nBIN=%q\nNETWORK=%q\nENTER=%q\nBROKER_SETS=(' \
       "$PORT_BASE" "$TIMERS" "$BIN" "$NETWORK" "$ENTER"
     if [ ${#BROKER_SETS[@]} -gt 0 ]; then printf '%q ' "${BROKER_SETS[@]}"; fi
@@ -275,6 +289,9 @@ load() {
   PORT_GROUPS=${PORT_GROUPS:-$BROKER_GROUPS}
   local pair
   [ "$port_base" = auto ] || require_unchanged --port-base "$port_base" "$PORT_BASE"
+  if $pair_layout && [ -z "$WITNESS_NODE" ]; then
+    fail $USAGE "--pair: the cluster in $dir has no witness; omit the option or use another --dir"
+  fi
   require_unchanged --timers "$timers" "$TIMERS"
   require_unchanged --groups "$groups" "$BROKER_GROUPS"
   require_unchanged --hosts "$hosts" "${HOSTS:-}"
@@ -516,10 +533,10 @@ command_restart() {
 }
 
 # Lines "node lag leads" (leads: yes or no) of the members named like LETTER, by their own word.
-# Columns of `mqadmin status`, two blanks or more apart: GROUP NODE STATE TERM LAST COMMITTED APPLIED LAG ...
+# Columns of `mqadmin status`, two blanks or more apart: GROUP NODE STATE TERM LAST COMMITTED APPLIED LAG ROLE ...
 members_of() {
   mqadmin status 2>/dev/null | awk -F '  +' -v letter="$1" -v groups=",$BROKER_GROUPS," '
-    NR > 1 && substr($2, 1, 1) == letter && (letter == "n" || index(groups, "," $1 ",")) { print $2, $8, $3 ~ /\*/ ? "yes" : "no" }'
+    NR > 1 && substr($2, 1, 1) == letter && $9 != "witness" && (letter == "n" || index(groups, "," $1 ",")) { print $2, $8, $3 ~ /\*/ ? "yes" : "no" }'
 }
 
 # True when the cluster is healthy and no member of NODE's group lacks more than a few entries that are just on their way.
@@ -532,6 +549,7 @@ in_sync() {
     case $lag in "" | *[!0-9]*) return 1 ;; esac
     [ "$lag" -le $LAG_MAX ] || return 1
   done <"$dir/members"
+  [ -z "$WITNESS_NODE" ] || mqadmin status 2>/dev/null | awk -F '  +' -v max=$LAG_MAX '$9 == "witness" && $8 > max { exit 1 }'
 }
 
 await_sync() {
@@ -561,8 +579,8 @@ launch_joining() {
 
 new_node() {
   case $1 in
-    [nb][4-6]) ;;
-    *) fail $USAGE "a further node is called n4 to n6 or b4 to b6, not '$1'" ;;
+    n[4-6] | b[3-6]) ;;
+    *) fail $USAGE "a further node is called n4 to n6 or b4 to b6 (in a pair also b3), not '$1'" ;;
   esac
   case " $NAME_NODES $BROKER_NODES $GATEWAY_NODES " in *" $1 "*) fail $FAILED "$1 is there already" ;; esac
   if [ -d "$dir/$1/data" ] && [ -n "$(ls -A "$dir/$1/data")" ]; then
@@ -590,14 +608,39 @@ command_add_node() {
     say "$1 waits to be added to its group: mqadmin addMember"
     return 0
   fi
-  for group in $(group_options "$1"); do
-    admin_until addMember "$group" --node "$1" --raftAddr "$(address "$1" raft)"
-    admin_until promoteMember "$group" --member "$1"
-  done
+  if [[ $1 == b* && -n $WITNESS_NODE ]]; then
+    replace_witness "$1"
+  else
+    for group in $(group_options "$1"); do
+      admin_until addMember "$group" --node "$1" --raftAddr "$(address "$1" raft)"
+      admin_until promoteMember "$group" --member "$1"
+    done
+  fi
   case $1 in n*) NAME_NODES+=" $1" ;; *) BROKER_NODES+=" $1" ;; esac
   keep
   name_servers_changed
   await_sync "$1"
+}
+
+# Turns the pairs into groups of three replicas, and frees the name server of its witnesses.
+replace_witness() {
+  local group host=$WITNESS_NODE
+  for group in $(group_options "$1"); do
+    admin_until replaceMember "$group" --old "$(member_id "$host" "$group")" --node "$1" --raftAddr "$(address "$1" raft)" --within "${wait_s}s"
+  done
+  WITNESS_NODE=""
+  stop_nodes "$host"
+  for group in ${BROKER_GROUPS//,/ }; do
+    remove_group_table "$host" "$group"
+    rm -rf "${dir:?}/$host/data/$group"
+  done
+  launch "$host" || exit $FAILED
+}
+
+# remove_group_table NODE GROUP; a table is a paragraph
+remove_group_table() {
+  awk -v RS= -v ORS='\n\n' -v start="[[broker.group]]\nname = \"$2\"\n" 'index($0, start) != 1' "$dir/$1/config.toml" >"$dir/$1/config.tmp"
+  mv "$dir/$1/config.tmp" "$dir/$1/config.toml"
 }
 
 # The brokers learn of other name servers while they run; this is for their next start.
@@ -615,7 +658,7 @@ member_id() {
 }
 
 command_replace_node() {
-  local old=$1 new=${2:-$1} group nodes
+  local old=$1 new=${2:-$1} group nodes options
   local -A ids
   load
   nodes=$(resolve "$old")
@@ -630,12 +673,14 @@ command_replace_node() {
     fail $FAILED "$dir/$old/data is not empty: 'start $old' takes it as it is, only an empty one needs this"
   fi
   find_retired
-  for group in $(group_options "$old"); do
+  options=$(group_options "$old")
+  if [ "$old" = "$WITNESS_NODE" ]; then options+=" $(group_options b)" WITNESS_NODE=$new; fi
+  for group in $options; do
     ids[$group]=$(member_id "$old" "$group")
     [ -n "${ids[$group]}" ] || fail $NOT_FOUND "$old is not a member of its group ($group)"
   done
   launch_joining "$new"
-  for group in $(group_options "$old"); do
+  for group in $options; do
     admin_until replaceMember "$group" --old "${ids[$group]}" --node "$new" --raftAddr "$(address "$new" raft)" --within "${wait_s}s"
   done
   if [ "$new" != "$old" ]; then
@@ -683,7 +728,7 @@ command_add_group() {
   load
   if has_group "$1"; then fail $FAILED "$1 is there already"; fi
   [[ ",$PORT_GROUPS," == *",$1,"* ]] || PORT_GROUPS+=,$1
-  for b in $BROKER_NODES; do
+  for b in $BROKER_NODES $WITNESS_NODE; do
     if ! grep -qxF "name = \"$1\"" "$dir/$b/config.toml"; then
       if [ -e "$dir/$b/data/$1" ]; then fail $FAILED "$dir/$b/data/$1 exists: remove it, or choose another name"; fi
       # shellcheck disable=SC2086 # a list of words
@@ -694,6 +739,7 @@ command_add_group() {
   done
   keep
   for b in ${joiners[@]+"${joiners[@]}"}; do sed -i 's/^join = true$/join = false/' "$b"; done
+  rolling_restart n "$WITNESS_NODE"
   rolling_restart b "$BROKER_NODES"
   for b in ${joiners[@]+"${joiners[@]}"}; do sed -i 's/^join = false$/join = true/' "$b"; done
   BROKER_GROUPS+=,$1
@@ -711,15 +757,12 @@ command_remove_group() {
   if [[ $retired != *" $1 "* ]]; then
     fail $FAILED "$1 is in service: run 'mqadmin broker-group drain $1' and 'mqadmin broker-group retire $1' first"
   fi
-  for b in $BROKER_NODES; do
-    # A table is a paragraph.
-    awk -v RS= -v ORS='\n\n' -v start="[[broker.group]]\nname = \"$1\"\n" 'index($0, start) != 1' "$dir/$b/config.toml" >"$dir/$b/config.tmp"
-    mv "$dir/$b/config.tmp" "$dir/$b/config.toml"
-  done
+  for b in $BROKER_NODES $WITNESS_NODE; do remove_group_table "$b" "$1"; done
   rest=,$BROKER_GROUPS, rest=${rest/,$1,/,} rest=${rest#,}
   BROKER_GROUPS=${rest%,}
+  rolling_restart n "$WITNESS_NODE"
   rolling_restart b "$BROKER_NODES"
-  for b in $BROKER_NODES; do rm -rf "${dir:?}/$b/data/$1"; done
+  for b in $BROKER_NODES $WITNESS_NODE; do rm -rf "${dir:?}/$b/data/$1"; done
   keep
   if [ -n "$GATEWAY_NODES" ]; then start_gateway; fi
 }
@@ -813,6 +856,7 @@ while [ $# -gt 0 ]; do
     --bin) bin=$(value "$@"); shift ;;
     --wait) wait_s=$(value "$@"); shift ;;
     --signal) signal=$(value "$@"); signal=${signal#SIG}; shift ;;
+    --pair) pair_layout=true ;;
     --json) json=true ;;
     --hold) hold=true ;;
     --purge) purge=true ;;
@@ -865,7 +909,7 @@ done
 for option in $given; do
   case $command:$option in
     kill:--signal | status:--json | demo:--json | demo:--hold | down:--purge | logs:-f | logs:--follow) ;;
-    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | demo:--set | demo:--groups | demo:--hosts | demo:--network | demo:--enter)
+    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | demo:--set | demo:--pair | demo:--groups | demo:--hosts | demo:--network | demo:--enter)
       fail $USAGE "$command does not take $option (deploy/cluster.sh --help)" ;;
     prepare:--wait | status:--wait | kill:--wait | logs:--wait | endpoints:--wait | down:--wait | demo:--wait)
       say "warning: --wait has no effect on $command" >&2 ;;

@@ -7,7 +7,7 @@ mod warnings;
 
 use std::path::PathBuf;
 
-pub use mq_raft::{TimerProfile, TimersSection};
+pub use mq_raft::{GroupSection, MemberSection, TimerProfile, TimersSection};
 use serde::{Deserialize, Serialize};
 
 pub use self::consume::ConsumeSection;
@@ -70,6 +70,17 @@ pub struct Config {
     pub consume: ConsumeSection,
     /// RocketMQ's remoting protocol.
     pub remoting: RemotingSection,
+}
+
+impl Config {
+    /// Returns the broker groups whose data this node stores, as opposed to those that it is a witness of.
+    pub(crate) fn data_groups(&self) -> impl Iterator<Item = &GroupSection> {
+        self.broker.group.iter().filter(|group| !group.has_witness(&self.node))
+    }
+
+    pub(crate) fn witnessed_groups(&self) -> Vec<GroupSection> {
+        self.broker.group.iter().filter(|group| group.has_witness(&self.node)).cloned().collect()
+    }
 }
 
 /// `[retention]`: when CommitLog segments are deleted. Each group's leader decides and replicates the
@@ -174,31 +185,6 @@ fn address_lists<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Ve
 pub struct BrokerSection {
     /// One `[[broker.group]]` table per broker group. At least one is required, except on a gateway.
     pub group: Vec<GroupSection>,
-}
-
-/// A broker group: one Raft group with its own CommitLog.
-#[derive(Debug, Clone, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-pub struct GroupSection {
-    /// Name of the broker group, as clients see it in routes (`brokerName`).
-    pub name: String,
-    /// The group's 1 to 9 members. Their order assigns the ids 1 to n, so the list must be identical on every
-    /// member. With `join`, it needs to contain only this node.
-    pub members: Vec<MemberSection>,
-}
-
-/// One member of a broker group.
-#[derive(Debug, Clone, Deserialize, Serialize)]
-#[serde(deny_unknown_fields, expecting = "a table with the keys node, raft, api and client")]
-pub struct MemberSection {
-    /// Name of the node.
-    pub node: String,
-    /// `host:port` of its Raft listener.
-    pub raft: String,
-    /// `host:port` of its API listener.
-    pub api: String,
-    /// `host:port` of its client listener, which clients receive in routes.
-    pub client: String,
 }
 
 /// `[log]`: the CommitLog.

@@ -37,7 +37,9 @@ impl Connections {
             + u64::from(limits.segment_files_max)
             + u64::from(STATE_FILES);
         let listeners = config.remoting.port.len() as u64 * 2;
-        let reserved = RESERVED_PER_PROCESS + listeners + per_group * config.broker.group.len() as u64;
+        let witnesses = mq_raft::Witnesses::FILES * config.witnessed_groups().len() as u64;
+        let reserved =
+            RESERVED_PER_PROCESS + listeners + witnesses + per_group * config.data_groups().count() as u64;
         let wanted = limits.connections_max + api(limits.connections_max);
         let settings = "limits.queue_files_max and limits.segment_files_max";
         let available = open_files::connections(files, reserved, wanted.into(), settings);

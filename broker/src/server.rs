@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use mq_node::Deps;
 use mq_node::listener::{Bound, Listener};
-use mq_raft::{Transport, exit_of_store};
+use mq_raft::{Transport, Witnesses, exit_of_store};
 use mq_runtime::admin_http::BindError;
 use mq_runtime::exit::Exit;
 use mq_runtime::process::StartFailure;
@@ -27,7 +27,7 @@ use crate::cluster::{admin, registration};
 use crate::config::{Config, ConfigError};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
-use crate::group::ready::{Readiness, gateway_readiness, readiness};
+use crate::group::ready::{Readiness, gateway_readiness, readiness, witness_readiness};
 use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
@@ -123,6 +123,7 @@ impl Broker {
             listeners.all.iter().for_each(Listener::abort);
             join_all(listeners.all.iter().map(Listener::stop)).await;
             join_all(services.service.cluster.groups.iter().map(|group| group.raft.shutdown())).await;
+            services.admin.witnesses.shutdown().await;
             transport.stop().await;
             return Err(error);
         }
@@ -160,6 +161,11 @@ impl Broker {
         &self.service().cluster.groups
     }
 
+    /// Returns the witnesses that this process hosts.
+    pub fn witnesses(&self) -> &Witnesses {
+        &self.admin.witnesses
+    }
+
     /// Returns the service that the front ends call for producers and consumers.
     pub fn service(&self) -> &Arc<BrokerService> {
         &self.admin.broker
@@ -181,13 +187,15 @@ impl Broker {
         let config = &self.service().config;
         let remote: Option<Vec<_>> =
             config.is_gateway().then(|| config.remoting.port.iter().map(|port| port.group.clone()).collect());
-        move || match &remote {
-            Some(names) => {
+        let witnesses = config.data_groups().next().is_none().then(|| Arc::clone(&self.admin.witnesses));
+        move || match (&remote, &witnesses) {
+            (Some(names), _) => {
                 let leader =
                     |name: &str| Some(cluster.routes.leadership(name)?.borrow().leader.clone()?.node);
                 gateway_readiness(names, leader, leaving.is_cancelled())
             }
-            None => readiness(&cluster.groups, leaving.is_cancelled()),
+            (None, Some(witnesses)) => witness_readiness(witnesses, leaving.is_cancelled()),
+            (None, None) => readiness(&cluster.groups, leaving.is_cancelled()),
         }
     }
 
@@ -198,6 +206,7 @@ impl Broker {
         self.tasks.shutdown().stop();
         join_all(self.listeners.all.iter().map(Listener::stop)).await;
         join_all(self.groups().iter().map(|group| group.raft.shutdown())).await;
+        self.admin.witnesses.shutdown().await;
         self.transport.stop().await;
         if !self.tasks.wait(TASK_SHUTDOWN_TIMEOUT).await {
             tracing::warn!(timeout = ?TASK_SHUTDOWN_TIMEOUT, "background tasks did not stop in time");
@@ -216,6 +225,7 @@ impl Broker {
         self.tasks.shutdown().stop();
         self.listeners.all.iter().for_each(Listener::abort);
         join_all(self.groups().iter().map(|group| group.raft.kill())).await;
+        self.admin.witnesses.kill().await;
         // The ports are free only when the aborted tasks have ended.
         tokio::join!(join_all(self.listeners.all.iter().map(Listener::stop)), self.transport.stop());
     }
@@ -262,9 +272,10 @@ impl Services {
         let (settings, members) = (config.retention.clone(), Arc::default());
         let retention = Arc::new(Retention { settings, disk: config.disk.clone(), members });
         let (broker, random) = (Arc::clone(&service), deps.random.clone());
-        let mut directories = config.broker.group.iter().map(|group| config.data.join(&group.name));
+        let mut directories = config.data_groups().map(|group| config.data.join(&group.name));
         let has_served = directories.any(|directory| deps.fs.exists(&directory).unwrap_or(false));
-        Self { service, admin: Arc::new(AdminService { broker, random, disk, retention }), has_served }
+        let admin = Arc::new(AdminService { broker, random, disk, retention, witnesses: Arc::default() });
+        Self { service, admin, has_served }
     }
 
     /// Makes a started broker group available to requests and spawns its background tasks.
@@ -306,7 +317,7 @@ impl Services {
         let BrokerService { config, cluster, tasks, .. } = &*self.service;
         let forwarder = Arc::clone(&cluster.forwarder);
         let status = move |address, timeout| admin::status(Arc::clone(&forwarder), address, timeout);
-        if config.balance_leaders && config.broker.group.len() > 1 {
+        if config.balance_leaders && config.data_groups().count() > 1 {
             let run =
                 balance::run(config.node.clone(), Arc::clone(&cluster.groups), status.clone(), tasks.token());
             tasks.spawn("leader balancing", OnError::StopProcess, run);
@@ -331,7 +342,7 @@ impl Services {
 
 /// Returns this node's client addresses in the configured member lists.
 fn own_addresses(config: &Config) -> impl Iterator<Item = &String> {
-    let members = config.broker.group.iter().flat_map(|group| &group.members);
+    let members = config.data_groups().flat_map(|group| &group.members);
     members.filter(|member| member.node == config.node).map(|member| &member.client)
 }
 

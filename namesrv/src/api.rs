@@ -75,8 +75,10 @@ fn routes(node: &Arc<Node>) -> Routes {
     let registry = RegistryServer::new(registry::RegistryApi { node: node.clone() });
     let messaging = MessagingServiceServer::new(rocketmq::RouteApi { node: node.clone() });
     let kv = KvServer::new(kv::KvApi { node: node.clone() });
-    let group = node.raft.clone();
-    let find = move |name: &str| (name.is_empty() || name == group.name()).then(|| group.clone());
+    let (group, witnesses) = (node.raft.clone(), node.witnesses.clone());
+    let find = move |name: &str| {
+        if name.is_empty() || name == group.name() { Some(group.clone()) } else { witnesses.named(name) }
+    };
     let members = mq_raft::member_admin(Arc::new(find));
     Routes::new(registry.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(kv.max_decoding_message_size(REQUEST_BYTES_MAX))

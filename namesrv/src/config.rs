@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use mq_node::tls::TlsSection;
 use mq_raft::{GroupConfig, Limits as RaftLimits, MemberConfig, Role};
-pub use mq_raft::{TimerProfile, TimersSection};
+pub use mq_raft::{GroupSection, TimerProfile, TimersSection};
 use mq_runtime::config_file::in_range;
 use serde::Deserialize;
 
@@ -24,16 +24,19 @@ pub struct Config {
     pub data: PathBuf,
     /// Listen address for brokers, clients and `mqadmin`, over gRPC or remoting. Default 0.0.0.0:9876.
     pub api_listen: String,
-    /// Listen address for Raft replication between name servers. Default 0.0.0.0:9878.
+    /// Listen address for Raft replication between name servers, and of witnesses. Default 0.0.0.0:9878.
     pub raft_listen: String,
     /// Listen address for the HTTP endpoints `/metrics`, `/livez` and `/readyz`. Default 0.0.0.0:9879.
     pub metrics_listen: String,
     /// On an empty data directory, wait to be added to the existing name servers with `mqadmin addMember`
-    /// instead of bootstrapping a new group. Ignored once this node is a member. Default false.
+    /// instead of bootstrapping a new group; likewise for each witness without a directory. Ignored for groups that
+    /// this node already belongs to. Default false.
     pub join: bool,
     /// The name servers.
     pub name: NameSection,
-    /// Raft timers.
+    /// The broker groups that this node is a witness of.
+    pub broker: BrokerSection,
+    /// Raft timers, also of the witnesses.
     pub timers: TimersSection,
     /// Resource limits and timeouts.
     pub limits: Limits,
@@ -50,6 +53,15 @@ pub struct NameSection {
     /// All name servers. Their order assigns the ids 1 to n, so the list must be identical on every member.
     /// With `join`, it needs to contain only this node.
     pub members: Vec<MemberSection>,
+}
+
+/// `[broker]`: the witnesses on this node.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct BrokerSection {
+    /// The `[[broker.group]]` table of each broker group that lists this node with `witness = true`, as on its
+    /// brokers. Default: none.
+    pub group: Vec<GroupSection>,
 }
 
 /// One name server.
@@ -81,7 +93,8 @@ pub struct Limits {
     /// Default 400; range 0 to 10,000.
     pub leader_wait_ms: u64,
     /// Minimum free space on the data directory's file system, in bytes. Below it writes are rejected; below
-    /// half of it this node also rejects log entries from the leader. Default 16 MiB; 0 disables the check.
+    /// half of it this node also rejects log entries from the leader. Witnesses leave twice as much free, and at least
+    /// 10 % of the file system or 2 GiB. Default 16 MiB; 0 disables the check.
     pub free_bytes_min: u64,
 }
 
@@ -136,6 +149,7 @@ impl Default for Config {
             metrics_listen: "0.0.0.0:9879".to_owned(),
             join: false,
             name: NameSection::default(),
+            broker: BrokerSection::default(),
             timers: TimersSection::default(),
             limits: Limits::default(),
             log: LogSection::default(),
@@ -168,8 +182,9 @@ impl Config {
             api_listen,
             raft_listen,
             metrics_listen,
-            join: _,
+            join,
             name,
+            broker,
             timers: _,
             limits,
             log,
@@ -190,6 +205,7 @@ impl Config {
             check_address(key, value)?;
         }
         name.validate(node)?;
+        broker.validate(node, *join)?;
         limits.validate()?;
         tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
         log.validate()
@@ -242,6 +258,26 @@ impl NameSection {
         if !self.members.iter().any(|member| member.node == node) {
             let names: Vec<&str> = self.members.iter().map(|member| member.node.as_str()).collect();
             invalid("node", format!("{node:?} is not one of name.members [{}]", names.join(", ")))?;
+        }
+        Ok(())
+    }
+}
+
+impl BrokerSection {
+    fn validate(&self, node: &str, join: bool) -> Result<(), InvalidSetting> {
+        GroupSection::validate_all(&self.group, node, join)
+            .or_else(|(key, problem)| invalid(key, problem))?;
+        for (index, group) in self.group.iter().enumerate() {
+            let key = |field| format!("broker.group[{index}].{field}");
+            if group.name == GROUP {
+                invalid(key("name"), format!("`{GROUP}` is the name servers' own group"))?;
+            }
+            if !group.has_witness(node) {
+                invalid(
+                    key("members"),
+                    format!("a name server can only be a witness; give `{node}` `witness = true`"),
+                )?;
+            }
         }
         Ok(())
     }

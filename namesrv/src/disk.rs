@@ -12,23 +12,27 @@ use tokio_util::sync::CancellationToken;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which a leader that is low on space tries to transfer leadership.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
+/// Witnesses leave a tenth of the file system free, up to this much. Their logs grow fast between two measurements.
+const WITNESS_RESERVE_MAX: u64 = 2 << 30;
 
 /// The measured and the required free space, in bytes.
 #[derive(Debug)]
 pub struct DiskSpace {
     available: AtomicU64,
+    size: AtomicU64,
     free_bytes_min: u64,
 }
 
 impl DiskSpace {
     /// Creates a monitor that assumes enough space until the first measurement.
     pub fn new(free_bytes_min: u64) -> Self {
-        Self { available: AtomicU64::new(u64::MAX), free_bytes_min }
+        Self { available: AtomicU64::new(u64::MAX), size: AtomicU64::new(0), free_bytes_min }
     }
 
     /// Measures free space, keeping the previous value on error.
     fn measure(&self, data: &Path) {
         let Ok(stats) = rustix::fs::statvfs(data) else { return };
+        self.size.store(stats.f_blocks.saturating_mul(stats.f_frsize), Ordering::Relaxed);
         let (available, limit) = (stats.f_bavail.saturating_mul(stats.f_frsize), self.free_bytes_min);
         match (self.available.swap(available, Ordering::Relaxed) < limit, available < limit) {
             (false, true) => tracing::error!(available, limit, "disk nearly full: rejecting writes"),
@@ -66,5 +70,22 @@ impl CapacityCheck for DiskSpace {
 
     fn append(&self) -> Result<(), CapacityExceeded> {
         CapacityExceeded::unless_free(self.free_bytes_min / 2, self.available.load(Ordering::Relaxed))
+    }
+}
+
+/// Stops the witnesses well before the name server runs out of space.
+#[derive(Debug)]
+pub struct WitnessSpace(pub Arc<DiskSpace>);
+
+impl CapacityCheck for WitnessSpace {
+    fn propose(&self) -> Result<(), CapacityExceeded> {
+        self.append()
+    }
+
+    fn append(&self) -> Result<(), CapacityExceeded> {
+        let DiskSpace { available, size, free_bytes_min } = &*self.0;
+        let share = (size.load(Ordering::Relaxed) / 10).min(WITNESS_RESERVE_MAX);
+        let reserve = if *free_bytes_min == 0 { 0 } else { share.max(free_bytes_min.saturating_mul(2)) };
+        CapacityExceeded::unless_free(reserve, available.load(Ordering::Relaxed))
     }
 }

@@ -55,9 +55,6 @@ fn run(args: ConfigArgs) -> Result<Exit, NotStarted> {
         return Err(loaded.reject(&error.key, error.problem).into());
     }
     startup::init_logging(&mq_raft::log_filter("info"), &loaded.environment_warnings())?;
-    if loaded.settings.name.members.len() == 2 && !loaded.settings.join {
-        tracing::warn!("name.members lists two members and loses its quorum if either fails; use three");
-    }
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     startup::block_on(runtime.worker_threads(2).thread_name("api"), serve(&loaded.settings))
 }

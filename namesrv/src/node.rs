@@ -28,6 +28,8 @@ pub struct Node {
     pub cluster: String,
     pub name: String,
     pub raft: RaftGroup,
+    /// The witnesses of broker groups that this process hosts.
+    pub witnesses: Arc<mq_raft::Witnesses>,
     pub state: NameState,
     pub liveness: Liveness,
     pub contact: Contact,

@@ -9,7 +9,7 @@ use mq_node::tls::{Security, TlsError};
 use mq_node::{ChannelPool, Deps};
 use mq_raft::{
     ApplyDeps, Deps as RaftDeps, Fatal, LeaderInfo, RaftGroup, StartError as RaftStartError, Transport,
-    exit_of_store,
+    WitnessHost, Witnesses, exit_of_store,
 };
 use mq_runtime::admin_http::{BindError, Readiness};
 use mq_runtime::exit::Exit;
@@ -24,7 +24,7 @@ use prometheus_client::registry::Registry;
 use crate::api;
 use crate::config::Config;
 use crate::contact::Contact;
-use crate::disk::DiskSpace;
+use crate::disk::{DiskSpace, WitnessSpace};
 use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
@@ -73,7 +73,10 @@ fn connections(config: &Config) -> Result<u32, FileLimitError> {
     // transit.
     const RESERVED: u64 = 576;
     let (allowed, wanted) = (open_files::raise(), config.limits.connections_max);
-    let reserved = RESERVED + u64::from(STATE_FILES) + config.log.bytes_max / config.log.segment_size;
+    let reserved = RESERVED
+        + u64::from(STATE_FILES)
+        + config.log.bytes_max / config.log.segment_size
+        + Witnesses::FILES * config.broker.group.len() as u64;
     let available = open_files::connections(allowed, reserved, 2 * u64::from(wanted), "log.bytes_max")? / 2;
     let available = u32::try_from(available).unwrap_or(wanted);
     // Few clusters fill both limits, so a reduction is worth a warning only if their sum falls short of one.
@@ -123,9 +126,17 @@ impl NameServer {
         let bound = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let transport = Transport::bind(&config.raft_listen).await?;
         let (state, metrics) = (NameState::default(), NameMetrics::default());
-        let raft = match start_group(config, &deps, &transport, state.clone(), shutdown).await {
+        let (space, witnesses) =
+            (Arc::new(DiskSpace::new(config.limits.free_bytes_min)), Arc::<Witnesses>::default());
+        let started = async {
+            let host = witness_host(config, raft_deps(&deps, shutdown.clone()), &transport, &space);
+            witnesses.start(&config.broker.group, host).await?;
+            start_group(config, &deps, &transport, state.clone(), shutdown).await
+        };
+        let raft = match started.await {
             Ok(raft) => raft,
             Err(error) => {
+                witnesses.shutdown().await;
                 transport.stop().await;
                 return Err(error.into());
             }
@@ -139,6 +150,7 @@ impl NameServer {
             cluster: config.cluster.clone(),
             name: config.node.clone(),
             raft,
+            witnesses,
             state,
             liveness: Liveness::new(config.limits.lost_after_ms),
             contact: Contact::new(config.limits.route_age_ms_max),
@@ -153,7 +165,6 @@ impl NameServer {
         tasks.spawn("contact", OnError::Log, background::contact(node.clone(), tasks.token()));
         tasks.spawn("expiry", OnError::Log, background::expiry(node.clone(), tasks.token()));
         tasks.spawn("sweep", OnError::Log, sweep::run(node.clone(), tasks.token()));
-        let space = Arc::new(DiskSpace::new(config.limits.free_bytes_min));
         node.raft.set_capacity_check(space.clone());
         tasks.spawn("disk", OnError::Log, space.watch(node.raft.clone(), config.data.clone(), tasks.token()));
         let api_address = bound.address();
@@ -205,14 +216,14 @@ impl NameServer {
         self.api.stop().await;
         self.tasks.shutdown().stop();
         self.tasks.wait(TASKS_STOP_TIMEOUT).await;
-        self.node.raft.shutdown().await;
+        tokio::join!(self.node.raft.shutdown(), self.node.witnesses.shutdown());
         self.transport.stop().await;
     }
 
     /// Simulates a crash: stops without a leadership transfer or a checkpoint.
     #[cfg(feature = "testkit")]
     pub async fn kill(self) {
-        self.node.raft.kill().await;
+        tokio::join!(self.node.raft.kill(), self.node.witnesses.kill());
         self.transport.stop().await;
         self.tasks.shutdown().stop();
         self.api.stop().await;
@@ -231,12 +242,33 @@ async fn start_group(
     let make_apply = move |apply_deps: ApplyDeps| -> Result<Box<dyn mq_raft::Apply>, mq_raft::ApplyError> {
         Ok(Box::new(state_machine::open(apply_deps, backend, state.clone(), log_bytes_max)?))
     };
+    RaftGroup::start(config.group(), transport.clone(), raft_deps(deps, shutdown), Arc::new(make_apply)).await
+}
+
+fn witness_host<'a>(
+    config: &'a Config,
+    deps: RaftDeps,
+    transport: &'a Arc<Transport>,
+    space: &Arc<DiskSpace>,
+) -> WitnessHost<'a> {
+    WitnessHost {
+        cluster: &config.cluster,
+        node: &config.node,
+        data: &config.data,
+        join: config.join,
+        timers: config.timers.timers(),
+        transport,
+        deps,
+        capacity: Arc::new(WitnessSpace(space.clone())),
+    }
+}
+
+fn raft_deps(deps: &Deps, shutdown: Shutdown) -> RaftDeps {
     let on_fatal = move |fatal: Fatal| shutdown.fail(fatal.exit(), fatal.to_string());
-    let raft_deps = RaftDeps {
+    RaftDeps {
         fs: deps.fs.clone(),
         clock: deps.clock.clone(),
         random: deps.random.clone(),
         on_fatal: Arc::new(on_fatal),
-    };
-    RaftGroup::start(config.group(), transport.clone(), raft_deps, Arc::new(make_apply)).await
+    }
 }

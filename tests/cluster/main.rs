@@ -8,6 +8,7 @@ mod membership;
 mod mqadmin;
 mod name_servers;
 mod noise;
+mod pairs;
 mod producer;
 mod raw_client;
 mod remoting;

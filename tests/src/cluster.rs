@@ -47,6 +47,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// Makes every broker group a pair on b1 and b2, with its witness on n3.
+    pub fn pair(mut self) -> Self {
+        self.options.push("--pair".to_owned());
+        self
+    }
+
     /// Overrides a setting on every broker, including those added later.
     pub fn set(mut self, key: &str, value: &str) -> Self {
         self.options.extend(["--set".to_owned(), format!("{key}={value}")]);

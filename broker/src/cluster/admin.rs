@@ -105,10 +105,22 @@ pub(crate) async fn member_status(
     node: &str,
     request: &GetStatusRequest,
 ) -> tonic::Result<GetStatusResponse> {
-    let member =
-        groups.iter().flat_map(|group| group.raft.status().members).find(|member| member.node == node);
+    // A node can be a data member of one group and a witness of another.
+    let member = (groups.named(&request.group).into_iter().chain(groups.iter()))
+        .flat_map(|group| group.raft.status().members)
+        .find(|member| member.node == node);
     let member = member.ok_or_else(|| Status::not_found("no broker group of this node has that member"))?;
-    status_at(forwarder, &member.api_address, request.clone(), RELAY_TIMEOUT).await
+    if !member.is_witness() {
+        return status_at(forwarder, &member.api_address, request.clone(), RELAY_TIMEOUT).await;
+    }
+    let channel =
+        forwarder.channel(&member.api_address).map_err(|error| Status::unavailable(error.to_string()))?;
+    let mut client = MemberAdminClient::new(channel);
+    let list = client.list_members(mq_protocol::cluster::ListMembersRequest { group: request.group.clone() });
+    let response = tokio::time::timeout(RELAY_TIMEOUT, list).await;
+    let response = response.map_err(|_| Status::deadline_exceeded(format!("{node} did not respond")))??;
+    let groups = Vec::from_iter(response.into_inner().group);
+    Ok(GetStatusResponse { node: member.node, groups, ..GetStatusResponse::default() })
 }
 
 async fn status_at(

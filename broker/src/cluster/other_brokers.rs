@@ -41,6 +41,7 @@ impl OtherBrokers {
                         .groups
                         .into_iter()
                         .flat_map(|group| group.members)
+                        .filter(|member| !member.is_witness())
                         .map(|member| member.api_address)
                         .collect()
                 });

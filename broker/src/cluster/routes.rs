@@ -326,7 +326,7 @@ impl Routes {
         self.leaders.lock().keys().cloned().collect()
     }
 
-    /// Returns the registered members of a broker group.
+    /// Returns the registered data members of a broker group.
     pub(super) fn members(&self, group: &str) -> Vec<MemberStatus> {
         self.leaders.lock().get(group).map(|known| known.members.clone()).unwrap_or_default()
     }
@@ -460,7 +460,7 @@ impl Routes {
             let member = group.members.iter().find(|member| member.node_id == group.leader_id);
             let registered = remote_leadership(Term(group.term), member);
             let known = leaders.entry(group.broker_group.clone()).or_default();
-            known.members.clone_from(&group.members);
+            known.members = group.members.iter().filter(|member| !member.is_witness()).cloned().collect();
             if known.registered != registered {
                 known.registered = registered.clone();
                 known.leadership.send_replace(registered);

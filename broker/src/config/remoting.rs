@@ -40,15 +40,15 @@ pub struct PortSection {
 }
 
 impl Config {
-    /// Returns whether this process has no broker group and only forwards remoting requests.
+    /// Returns whether this process has no broker group's data and only forwards remoting requests.
     #[must_use]
     pub fn is_gateway(&self) -> bool {
-        self.broker.group.is_empty() && !self.remoting.port.is_empty()
+        self.data_groups().next().is_none() && !self.remoting.port.is_empty()
     }
 
     /// Returns the broker groups without a `[[remoting.port]]` table.
     fn groups_without_port(&self) -> Vec<&str> {
-        let names = self.broker.group.iter().map(|group| group.name.as_str());
+        let names = self.data_groups().map(|group| group.name.as_str());
         names.filter(|name| self.remoting.port.iter().all(|port| port.group != *name)).collect()
     }
 
@@ -90,8 +90,8 @@ impl Config {
         for (index, PortSection { group, listen, advertise }) in ports.iter().enumerate() {
             let key = |field| format!("remoting.port[{index}].{field}");
             check_name(&key("group"), group)?;
-            if !self.is_gateway() && self.broker.group.iter().all(|known| known.name != *group) {
-                let listed: Vec<_> = self.broker.group.iter().map(|group| group.name.as_str()).collect();
+            if !self.is_gateway() && self.data_groups().all(|known| known.name != *group) {
+                let listed: Vec<_> = self.data_groups().map(|group| group.name.as_str()).collect();
                 return Err(invalid(key("group"), format!("`{group}` is not among [{}]", listed.join(", "))));
             }
             if ports[..index].iter().any(|other| other.group == *group) {

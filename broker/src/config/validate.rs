@@ -5,7 +5,8 @@ use std::net::ToSocketAddrs;
 use mq_runtime::host_port;
 
 use super::{
-    Config, ConfigError, ConsumeSection, DiskSection, Limits, LogSection, RetentionSection, WhenFull,
+    Config, ConfigError, ConsumeSection, DiskSection, GroupSection, Limits, LogSection, RetentionSection,
+    WhenFull,
 };
 
 pub(super) fn invalid(key: impl Into<String>, problem: impl Into<String>) -> ConfigError {
@@ -61,35 +62,8 @@ impl Config {
                 "is empty; a broker must belong to at least one group, or be a gateway with `remoting.port`";
             return Err(invalid("broker.group", problem));
         }
-        for (index, group) in self.broker.group.iter().enumerate() {
-            let key = format!("broker.group[{index}]");
-            check_name(&format!("{key}.name"), &group.name)?;
-            if self.broker.group[..index].iter().any(|other| other.name == group.name) {
-                return Err(invalid(format!("{key}.name"), format!("`{}` is listed twice", group.name)));
-            }
-            if group.members.len() > 9 {
-                return Err(invalid(
-                    format!("{key}.members"),
-                    format!("found {} members, expected 1 to 9", group.members.len()),
-                ));
-            }
-            for (index, member) in group.members.iter().enumerate() {
-                let key = format!("{key}.members[{index}]");
-                check_name(&format!("{key}.node"), &member.node)?;
-                check_address(&format!("{key}.raft"), &member.raft)?;
-                check_address(&format!("{key}.api"), &member.api)?;
-                check_address(&format!("{key}.client"), &member.client)?;
-                if group.members[..index].iter().any(|other| other.node == member.node) {
-                    return Err(invalid(format!("{key}.node"), format!("`{}` is listed twice", member.node)));
-                }
-            }
-            if !group.members.iter().any(|member| member.node == self.node) {
-                let listed: Vec<_> = group.members.iter().map(|member| member.node.as_str()).collect();
-                let problem = format!("this node `{}` is not among [{}]", self.node, listed.join(", "));
-                return Err(invalid(format!("{key}.members"), problem));
-            }
-        }
-        Ok(())
+        GroupSection::validate_all(&self.broker.group, &self.node, self.join)
+            .map_err(|(key, problem)| invalid(key, problem))
     }
 }
 
@@ -211,17 +185,8 @@ pub(super) fn in_range(key: &str, value: u64, min: u64, max: u64) -> Result<(), 
     mq_runtime::config_file::in_range(value, min, max).map_err(|problem| invalid(key, problem))
 }
 
-/// Checks a cluster, node or broker group name. These are used in directory names and tokens.
 pub(super) fn check_name(key: &str, name: &str) -> Result<(), ConfigError> {
-    if name.is_empty() {
-        return Err(invalid(key, "is not set"));
-    }
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if name.len() > 64 || !name.chars().all(allowed) || name.starts_with('.') {
-        let rule = "expected 1 to 64 letters, digits, `-`, `_` and `.`, not beginning with `.`";
-        return Err(invalid(key, format!("`{name}` is not a valid name: {rule}")));
-    }
-    Ok(())
+    GroupSection::check_name(name).map_err(|problem| invalid(key, problem))
 }
 
 fn check_address(key: &str, address: &str) -> Result<(), ConfigError> {
@@ -238,7 +203,7 @@ pub(super) fn check_listen(key: &str, address: &str) -> Result<(), ConfigError> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{BrokerSection, GroupSection, MemberSection};
+    use crate::config::{BrokerSection, MemberSection};
     use crate::tls::{TlsMode, TlsSection};
 
     fn valid_config() -> Config {

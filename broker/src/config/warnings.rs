@@ -27,7 +27,7 @@ impl Config {
                  disk.clean_forcibly_percent ({clean_forcibly_percent}): sends are rejected before that cleanup starts"
             ));
         }
-        warnings.extend(self.broker.group.iter().flat_map(|group| self.group_warnings(group)));
+        warnings.extend(self.broker.group.iter().filter_map(|group| self.group_warning(group)));
         warnings.extend(self.remoting_warning());
         warnings
     }
@@ -43,20 +43,12 @@ impl Config {
         self.broker.group.iter().filter_map(warning).collect()
     }
 
-    fn group_warnings(&self, GroupSection { name, members }: &GroupSection) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if members.len() == 2 && !self.join {
-            warnings
-                .push(format!("{name} lists two members and loses its quorum if either fails; use three"));
-        }
-        let own = members.iter().find(|member| member.node == self.node);
-        let Some((host, _)) = own.and_then(|member| member.client.rsplit_once(':')) else { return warnings };
+    fn group_warning(&self, GroupSection { name, members }: &GroupSection) -> Option<String> {
+        let own = members.iter().find(|member| member.node == self.node)?;
+        let (host, _) = own.client.rsplit_once(':')?;
         let host = self.advertise.as_deref().unwrap_or(host);
-        if matches!(host, "0.0.0.0" | "[::]") {
-            warnings.push(format!(
-                "{name}: routes carry the client host {host}, which other machines cannot reach"
-            ));
-        }
-        warnings
+        matches!(host, "0.0.0.0" | "[::]").then(|| {
+            format!("{name}: routes carry the client host {host}, which other machines cannot reach")
+        })
     }
 }

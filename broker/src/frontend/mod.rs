@@ -46,8 +46,10 @@ pub(crate) fn routes(admin: &Arc<AdminService>, remoting: Arc<RemotingFrontend>)
     let messaging = limited!(MessagingServiceServer::from_arc(grpc));
     let messaging = WithGroupIds { inner: messaging, groups: Arc::clone(&service.cluster.groups) };
     let groups = Arc::clone(admin);
-    let members =
-        mq_raft::member_admin(Arc::new(move |name: &str| Some(groups.group(name).ok()?.raft.clone())));
+    let find = move |name: &str| {
+        groups.witnesses.named(name).or_else(|| Some(groups.group(name).ok()?.raft.clone()))
+    };
+    let members = mq_raft::member_admin(Arc::new(find));
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())
         .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending, remoting })))

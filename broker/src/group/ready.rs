@@ -57,6 +57,19 @@ pub(crate) fn gateway_readiness(
     Readiness { ready: !stopping && groups.iter().all(|group| group.leader.is_some()), groups }
 }
 
+/// A broker without data is ready while its witnesses are in contact with their quorums.
+pub(crate) fn witness_readiness(witnesses: &mq_raft::Witnesses, stopping: bool) -> Readiness {
+    let group = |witness: &mq_raft::RaftGroup| {
+        let status = witness.status();
+        let (leader, waiting_for) =
+            (status.confirmed_leader(), status.not_ready().unwrap_or_default().to_owned());
+        GroupReadiness { state: status.state.as_str(), group: status.group, leader, waiting_for }
+    };
+    let groups: Vec<_> = witnesses.all().iter().map(group).collect();
+    let ready = !stopping && !groups.is_empty() && groups.iter().all(|group| group.waiting_for.is_empty());
+    Readiness { ready, groups }
+}
+
 pub(crate) fn readiness(groups: &Groups, stopping: bool) -> Readiness {
     let started = groups.iter().map(|group| {
         let status = group.raft.status();

@@ -75,7 +75,7 @@ impl Ports {
             return;
         }
         let (servers, groups) = (|| Arc::clone(&cluster.name_servers), || Arc::clone(&cluster.groups));
-        for group in &config.broker.group {
+        for group in config.data_groups() {
             let own = self.groups.iter().find(|own| own.port.broker_group == group.name);
             let auto_create_topics = config.auto_create_topics;
             let port = own.map(|own| MemberPort { address: own.port.address.clone(), auto_create_topics });

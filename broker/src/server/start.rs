@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use mq_raft::{Fatal, GroupConfig, MemberConfig, RaftGroup, Role, Transport};
+use mq_raft::{Fatal, GroupConfig, MemberConfig, RaftGroup, Transport, WitnessHost};
 use mq_runtime::exit::Exit;
 use mq_runtime::process::StartFailure as _;
 use mq_runtime::shutdown::Shutdown;
@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::{Deps, Services, StartError, addresses};
 use crate::config::{Config, GroupSection};
 use crate::group::consume::ConsumeService;
-use crate::group::disk::GroupCapacity;
+use crate::group::disk::{GroupCapacity, WitnessCapacity};
 use crate::group::{BrokerGroup, OpenState};
 use crate::state::{self, StateView};
 
@@ -44,15 +44,16 @@ pub(super) async fn start_groups(
     transport: &Arc<Transport>,
     services: &Arc<Services>,
 ) -> Result<(), StartError> {
+    start_witnesses(config, deps, transport, services).await?;
     let context = Arc::new(StartContext {
         config: config.clone(),
         deps: deps.clone(),
         transport: Arc::clone(transport),
         services: Arc::clone(services),
-        remaining: Arc::new(AtomicUsize::new(config.broker.group.len())),
+        remaining: Arc::new(AtomicUsize::new(config.data_groups().count())),
     });
     let mut starting = FuturesUnordered::new();
-    for section in config.broker.group.clone() {
+    for section in config.data_groups().cloned() {
         let context = Arc::clone(&context);
         starting.push(async move { (section.name.clone(), start_group(&context, &section).await) }.boxed());
     }
@@ -78,6 +79,31 @@ pub(super) async fn start_groups(
         }
     });
     Ok(())
+}
+
+async fn start_witnesses(
+    config: &Config,
+    deps: &Deps,
+    transport: &Arc<Transport>,
+    services: &Services,
+) -> Result<(), StartError> {
+    let shutdown = services.service.tasks.shutdown().clone();
+    let host = WitnessHost {
+        cluster: &config.cluster,
+        node: &config.node,
+        data: &config.data,
+        join: config.join,
+        timers: config.timers.timers(),
+        transport,
+        deps: raft_deps(deps, move |fatal| shutdown.fail(fatal.exit(), fatal.to_string())),
+        capacity: Arc::new(WitnessCapacity(Arc::clone(&services.admin.disk))),
+    };
+    Ok(services.admin.witnesses.start(&config.witnessed_groups(), host).await?)
+}
+
+fn raft_deps(deps: &Deps, on_fatal: impl Fn(Fatal) + Send + Sync + 'static) -> mq_raft::Deps {
+    let (fs, clock) = (Arc::clone(&deps.fs), Arc::clone(&deps.clock));
+    mq_raft::Deps { fs, clock, random: deps.random.clone(), on_fatal: Arc::new(on_fatal) }
 }
 
 impl StartContext {
@@ -130,15 +156,10 @@ async fn start_group(context: &StartContext, section: &GroupSection) -> StartRes
     let (remaining, shutdown) = (Arc::clone(remaining), tasks.shutdown().clone());
     let stopped = Arc::new(AtomicBool::new(false));
     let stop_flag = Arc::clone(&stopped);
-    let raft_deps = mq_raft::Deps {
-        fs: Arc::clone(&deps.fs),
-        clock: Arc::clone(&deps.clock),
-        random: deps.random.clone(),
-        on_fatal: Arc::new(move |event| {
-            stop_flag.store(true, Ordering::Release);
-            on_fatal(&event, &remaining, &shutdown);
-        }),
-    };
+    let raft_deps = raft_deps(deps, move |event| {
+        stop_flag.store(true, Ordering::Release);
+        on_fatal(&event, &remaining, &shutdown);
+    });
     let raft_config = group_config(config, section);
     let own = raft_config.members.iter().find(|member| member.node == config.node).cloned();
     let raft = RaftGroup::start(raft_config, Arc::clone(transport), raft_deps, make_apply).await?;
@@ -180,13 +201,8 @@ fn on_fatal(event: &Fatal, remaining: &AtomicUsize, shutdown: &Shutdown) {
 }
 
 fn group_config(config: &Config, section: &GroupSection) -> GroupConfig {
-    let members = section.members.iter().zip(1..).map(|(member, id)| MemberConfig {
-        id,
-        node: member.node.clone(),
-        raft_address: member.raft.clone(),
-        api_address: member.api.clone(),
-        client_address: addresses::client_address(config, member),
-        role: Role::Data,
+    let members = section.member_configs().into_iter().zip(&section.members).map(|(listed, member)| {
+        MemberConfig { client_address: addresses::client_address(config, member), ..listed }
     });
     let limits = mq_raft::Limits {
         uncommitted_bytes: usize::try_from(config.limits.in_flight_bytes_max).unwrap_or(usize::MAX),

@@ -88,7 +88,7 @@ impl ClusterView {
         let leader_wait = Duration::from_millis(config.limits.leader_wait_ms_max);
         let forwarder = Arc::new(Forwarder::new(config.node.clone(), leader_wait));
         let name_servers = Arc::new(NameServers::new(config.name.members.clone(), Arc::clone(&forwarder)));
-        let groups = Arc::new(Groups::new(config.broker.group.iter().map(|group| group.name.clone())));
+        let groups = Arc::new(Groups::new(config.data_groups().map(|group| group.name.clone())));
         let local = Arc::clone(&groups);
         let routes = Routes::new(Arc::clone(&name_servers), Box::new(move |name| local.is_caught_up(name)));
         let other_brokers = OtherBrokers::new(Arc::clone(&name_servers));

@@ -94,10 +94,9 @@ fn questionable_settings_stay_valid_and_cause_warnings() {
     config.name.members.push("http://b:1".into());
     config.disk.refuse_percent = 50;
     config.advertise = Some("0.0.0.0".into());
-    config.broker.group[0].members.pop();
     assert_eq!(config.validate(), Ok(()));
     let warnings = config.warnings("").join("\n");
-    for expected in ["URL scheme", "refuse_percent (50)", "client host 0.0.0.0", "two members"] {
+    for expected in ["URL scheme", "refuse_percent (50)", "client host 0.0.0.0"] {
         assert!(warnings.contains(expected), "{expected} in {warnings}");
     }
 }

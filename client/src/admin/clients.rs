@@ -44,7 +44,8 @@ impl Admin {
 
     async fn clients(&self, namespace: &str, filter: Of) -> Result<ConnectedClients, AdminError> {
         let groups = self.broker_groups().await?;
-        let members = groups.into_iter().flat_map(|group| group.members);
+        let members =
+            groups.into_iter().flat_map(|group| group.members).filter(|member| !member.is_witness());
         let brokers: BTreeMap<String, String> =
             members.map(|member| (member.api_address, member.node)).collect();
         let requests = brokers.keys().map(|address| self.list_clients(address, namespace, &filter));

@@ -176,7 +176,7 @@ impl Admin {
         let entry = groups.iter().find(|entry| entry.name == group);
         let members = entry.map(|entry| entry.members.clone()).unwrap_or_default();
         let request = ReadDigestRequest { group: group.to_owned(), mark: mark.mark };
-        let requests = members.iter().map(|member| async {
+        let requests = members.iter().filter(|member| !member.is_witness()).map(|member| async {
             let read = || {
                 self.request_node(
                     &member.api_address,

@@ -235,8 +235,11 @@ impl Admin {
                 return Err(AdminError::Invalid(text));
             }
         };
-        let mut members: Vec<_> =
-            entry.members.iter().filter(|member| !member.api_address.is_empty()).collect();
+        let mut members: Vec<_> = entry
+            .members
+            .iter()
+            .filter(|member| !member.api_address.is_empty() && !member.is_witness())
+            .collect();
         members.sort_by_key(|member| member.node_id != entry.leader_id);
         let addresses: Vec<_> = members.into_iter().map(|member| member.api_address.clone()).collect();
         if let Some(leader) = addresses.first()

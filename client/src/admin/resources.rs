@@ -188,6 +188,7 @@ impl Admin {
     /// Returns each broker's name and effective configuration as TOML, or its address and the error.
     pub async fn broker_configs(&self) -> Result<Vec<(String, Result<String, AdminError>)>, AdminError> {
         let members = self.broker_groups().await?.into_iter().flat_map(|group| group.members);
+        let members = members.filter(|member| !member.is_witness());
         let addresses: std::collections::BTreeSet<_> = members.map(|member| member.api_address).collect();
         let requests = addresses.into_iter().map(|address| async move {
             let get = method!(BrokerAdminClient::get_config);

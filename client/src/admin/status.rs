@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
-use mq_protocol::cluster::{GetNameStatusRequest, GroupStatus, MemberStatus};
+use mq_protocol::cluster::{GetNameStatusRequest, GroupStatus, ListMembersRequest, MemberStatus};
 
 use super::request::{AdminResponse, missing_field};
 use super::{Admin, AdminError, BrokerGroupEntry};
@@ -161,11 +162,9 @@ impl Admin {
 
     pub(super) async fn group_view(&self, name: &str, members: &[MemberStatus]) -> GroupView {
         let requests = members.iter().map(|member| async {
-            let response =
-                tokio::time::timeout(MEMBER_TIMEOUT, self.broker_status(&member.api_address, name)).await;
+            let response = tokio::time::timeout(MEMBER_TIMEOUT, self.member_status(member, name)).await;
             let status = match response {
-                Ok(Ok(response)) => response
-                    .groups
+                Ok(Ok(groups)) => groups
                     .into_iter()
                     .find(|status| status.group == name)
                     .ok_or_else(|| "does not host the group".to_owned()),
@@ -178,6 +177,21 @@ impl Admin {
     }
 
     /// Returns the status of the name server group, or `None` if no name server is configured.
+    async fn member_status(
+        &self,
+        member: &MemberStatus,
+        group: &str,
+    ) -> Result<Vec<GroupStatus>, AdminError> {
+        let address = &member.api_address;
+        // A name server may host a witness, and has no broker status. A broker that relays the request knows that.
+        if !member.is_witness() || self.out_of_reach(address).await.is_some() {
+            return Ok(self.broker_status(address, group).await?.groups);
+        }
+        let request = ListMembersRequest { group: group.to_owned() };
+        let list = method!(MemberAdminClient::list_members);
+        Ok(Vec::from_iter(self.request_node(address, MEMBER_TIMEOUT, request, list).await?.group))
+    }
+
     pub(crate) async fn name_group(&self) -> Option<GroupView> {
         let servers = self.core.name_servers();
         if servers.is_empty() {

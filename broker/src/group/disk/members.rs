@@ -61,8 +61,9 @@ impl Default for MemberMonitor {
     }
 }
 
+/// Leaves out witnesses: they report no disk usage, and need no purged entries to catch up.
 fn peers(status: &GroupStatusView) -> impl Iterator<Item = &MemberView> {
-    status.members.iter().filter(|member| member.id != status.node_id)
+    status.members.iter().filter(|member| member.id != status.node_id && !member.is_witness())
 }
 
 impl MemberMonitor {

@@ -36,6 +36,7 @@ use crate::model::{BrokerError, Error, ErrorCode, InvalidRequest, RequestContext
 /// Manages topics, consumer groups and broker groups, and inspects stored messages.
 pub struct AdminService {
     pub(crate) broker: Arc<BrokerService>,
+    pub(crate) witnesses: Arc<mq_raft::Witnesses>,
     /// The source of digest marks.
     pub(crate) random: Random,
     pub(crate) disk: Arc<DiskMonitor>,

@@ -223,7 +223,7 @@ impl Metrics {
     /// Creates the metrics of a broker.
     pub fn new(config: &Config) -> Self {
         // RocketMQ's `node_id` is the broker name. A process with several broker groups has no single one.
-        let node_id = match config.broker.group.as_slice() {
+        let node_id = match config.data_groups().collect::<Vec<_>>()[..] {
             [only] => &only.name,
             _ => &config.node,
         };

@@ -287,7 +287,11 @@ fn row(group: &GroupStatus, member: &MemberStatus) -> Vec<String> {
         lag(group, member).map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
         raft_address.clone(),
         api_address.clone(),
-        if client_address.is_empty() { "-".to_owned() } else { client_address.clone() },
+        match client_address.as_str() {
+            _ if member.is_witness() => "witness".to_owned(),
+            "" => "-".to_owned(),
+            address => address.to_owned(),
+        },
     ]
 }
 

@@ -283,7 +283,7 @@ async fn has_topic(admin: &Admin, group: &BrokerGroupEntry, namespace: &str, top
     }
     let (namespace, topic) = (namespace.to_owned(), topic.to_owned());
     let request = &QueueOffsetsRequest { group: group.name.clone(), namespace, topic, local: true };
-    let members = group.members.iter().map(|member| {
+    let members = group.members.iter().filter(|member| !member.is_witness()).map(|member| {
         Box::pin(async move {
             match admin.queue_offsets_at(&member.api_address, request.clone()).await {
                 Ok(_) => Ok(true),
