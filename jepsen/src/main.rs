@@ -131,7 +131,7 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
     if let Some(class) = faults.iter().find(|class| class.needs_sandbox() && !test.sandbox) {
         return Err(format!("fault {} requires --sandbox", class.name()));
     }
-    let workload = test.workload.name();
+    let workload = test.workload.name;
     let seed = test.seed.unwrap_or_else(mq_runtime::random::u64);
     let out =
         test.out.unwrap_or_else(|| format!("jepsen-store/{workload}-{seed}-{}", std::process::id()).into());
@@ -139,19 +139,19 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
         return Err(format!("{} already contains a run", out.display()));
     }
     let out = std::path::absolute(&out).map_err(|error| format!("{}: {error}", out.display()))?;
-    let receives = test.workload.receives();
+    let receives = test.workload.receives;
     if test.invisible.is_some() && !receives {
         return Err(format!("--invisible does not apply to the {workload} workload"));
     }
     let invisible = test.invisible.unwrap_or(Duration::from_secs(4));
     let lowest = invisible.as_millis().min(10_000);
     let mut settings = vec![format!("limits.invisible_ms_min={lowest}")];
-    settings.extend(test.workload.settings().iter().map(ToString::to_string));
     let mut dir = out.join("cluster");
     if test.sandbox {
         settings.extend(sandbox_settings());
         dir = PathBuf::from(sandbox::RUN).join("cluster");
     }
+    settings.extend(test.workload.settings.iter().map(ToString::to_string));
     let mut cluster = test.layout.apply(test.at.options(dir, settings));
     cluster.sandbox = test.sandbox;
     // Avoid port conflicts with other clusters on this machine.

@@ -7,99 +7,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
-use mq_protocol::v2;
+use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::task::JoinSet;
 
-use crate::checker;
+use crate::checker::{self, Checker};
 use crate::cluster::observer::{NAME_GROUP, status_of};
 use crate::cluster::{Cluster, Observer, Options};
 use crate::generator::stream;
-use crate::history::record::{Header, Payload, Phase, Role, SCHEMA};
+use crate::history::record::{Header, Payload, Role, SCHEMA};
 use crate::history::{History, Recorder};
 use crate::nemesis::schedule::Class;
 use crate::nemesis::{Coverage, Nemesis};
-use crate::rpc::Target;
 use crate::rpc::admin;
-use crate::setup;
 use crate::verdict;
-use crate::workload::{log, pending, queue};
+pub use crate::workload::Workload;
+use crate::workload::driver::{Context, Driver};
 
-const GROUPS: [&str; 2] = ["jepsen-queue-g", "jepsen-queue-h"];
-const QUEUES: u32 = 4;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-const FINAL_OPERATIONS: u64 = 25;
-/// First process numbers of the later phases, beyond those that the main phase reaches.
-const DRAIN_PROCESS: u64 = 1_000_000;
-const PROBE_PROCESS: u64 = 2_000_000;
-const SCAN_PROCESS: u64 = 3_000_000;
-
-/// The client workload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Workload {
-    /// Send, receive and ack, with two consumer groups
-    Queue,
-    /// Like queue, with message groups and ordered consumer groups
-    Fifo,
-    /// Send to chosen queues, pull by offset from leader and replicas; read everything through every node
-    Log,
-    /// Send delayed messages and recall some; read everything through every node
-    Delay,
-    /// Send half messages, end most, resolve the rest by transaction checks; read everything through every
-    /// node
-    Txn,
-}
-
-impl Workload {
-    /// Returns the name used on the command line and in the history.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Queue => "queue",
-            Self::Fifo => "fifo",
-            Self::Log => "log",
-            Self::Delay => "delay",
-            Self::Txn => "txn",
-        }
-    }
-
-    fn topic(self) -> String {
-        format!("jepsen-{}", self.name())
-    }
-
-    fn groups(self) -> &'static [&'static str] {
-        if self.receives() { &GROUPS } else { &[] }
-    }
-
-    /// Returns whether consumer groups receive the messages. The other workloads read them by offset.
-    pub fn receives(self) -> bool {
-        matches!(self, Self::Queue | Self::Fifo)
-    }
-
-    fn message_type(self) -> v2::MessageType {
-        match self {
-            Self::Queue | Self::Log => v2::MessageType::Normal,
-            Self::Fifo => v2::MessageType::Fifo,
-            Self::Delay => v2::MessageType::Delay,
-            Self::Txn => v2::MessageType::Transaction,
-        }
-    }
-
-    /// Returns broker setting overrides. Frequent transaction checks give coverage and let transactions
-    /// expire.
-    pub fn settings(self) -> &'static [&'static str] {
-        match self {
-            Self::Queue | Self::Fifo | Self::Log | Self::Delay => &[],
-            Self::Txn => &[
-                "limits.transaction_check_after_ms=1500",
-                "limits.transaction_check_interval_ms=1000",
-                "limits.transaction_checks_max=6",
-            ],
-        }
-    }
-}
 
 /// Settings of a test run.
 #[derive(Debug, Clone)]
@@ -133,48 +59,49 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     println!("seed     {}", settings.seed);
     std::fs::create_dir_all(&settings.out)
         .with_context(|| format!("cannot create {}", settings.out.display()))?;
+    let checker = Checker::named(settings.workload.name)?;
     let run = format!("{:08x}", stream(settings.seed, "run").random::<u32>() ^ std::process::id());
-    let scanned: &[&str] = if settings.workload.receives() { &[] } else { &setup::BROKERS };
-    let header = Header {
-        schema: SCHEMA,
-        run: run.clone(),
-        seed: settings.seed,
-        workload: settings.workload.name().into(),
-        faults: settings.faults.iter().map(|class| class.name().to_owned()).collect(),
-        topology: "ns3-b3".into(),
-        broker_groups: settings.cluster.broker_groups(),
-        groups: settings.workload.groups().iter().map(ToString::to_string).collect(),
-        scanners: scanned.iter().map(ToString::to_string).collect(),
-        planned_sends: settings.time_limit.as_secs() * u64::from(settings.rate),
-        build: env!("CARGO_PKG_VERSION").into(),
-        command: settings.command.clone(),
-    };
-    let path = settings.out.join("history.jsonl");
-    let recorder = Recorder::create(&path, header)?;
-    println!("history  {}", path.display());
     let began = Instant::now();
     let cluster = Arc::new(Cluster::up(&settings.cluster).await?);
+    let path = settings.out.join("history.jsonl");
+    let recorder = Recorder::create(&path, header(&settings, &run, &cluster))?;
+    println!("history  {}", path.display());
     let observer = Arc::new(Observer::new(&cluster));
     observer.wait_until_healthy(RECOVERY_TIMEOUT).await?;
-    let (topic, groups) = (settings.workload.topic(), settings.workload.groups());
-    let message_type = settings.workload.message_type();
-    setup::typed_topic_and_groups(&cluster, &topic, (QUEUES, message_type), groups).await?;
-    observer.wait_until_routed(&topic, &cluster.clients, RECOVERY_TIMEOUT).await?;
-    println!("start    {:.1} s   cluster in {}", began.elapsed().as_secs_f64(), cluster.dir().display());
+    let context = Context { settings, run, cluster, observer, recorder };
+    let mut driver = (context.settings.workload.driver)(&context);
+    driver.set_up(&context).await?;
+    let phases = Phases { context: &context, checker };
+    phases.wait_until_routed().await?;
+    let dir = context.cluster.dir().display();
+    println!("start    {:.1} s   cluster in {dir}", began.elapsed().as_secs_f64());
 
-    let phases = Phases {
-        settings: &settings,
-        plan: Plan::new(&settings, run, &cluster),
-        recorder: &recorder,
-        cluster: &cluster,
-        observer: &observer,
-    };
-    let result = phases.run().await;
+    let result = phases.run(driver).await;
+    let Context { settings, cluster, recorder, .. } = context;
     let history = recorder.finish(match &result {
         Ok(()) => "complete",
         Err(_) => "failed",
     })?;
     check_and_report(&settings, history, result, cluster).await
+}
+
+fn header(settings: &Settings, run: &str, cluster: &Cluster) -> Header {
+    let workload = &settings.workload;
+    let scanners = cluster.brokers.iter().filter(|_| workload.scans);
+    Header {
+        schema: SCHEMA,
+        run: run.into(),
+        seed: settings.seed,
+        workload: workload.name.into(),
+        faults: settings.faults.iter().map(|class| class.name().to_owned()).collect(),
+        topology: format!("ns{}-b{}", cluster.names.len(), cluster.brokers.len()),
+        broker_groups: settings.cluster.broker_groups(),
+        groups: workload.groups.iter().map(ToString::to_string).collect(),
+        scanners: scanners.map(|(node, _)| node.clone()).collect(),
+        planned_sends: settings.time_limit.as_secs() * u64::from(settings.rate),
+        build: env!("CARGO_PKG_VERSION").into(),
+        command: settings.command.clone(),
+    }
 }
 
 async fn check_and_report(
@@ -200,95 +127,18 @@ async fn check_and_report(
     Ok(verdict::exit_code(report.verdict))
 }
 
-/// The load of the run's workload.
-enum Plan {
-    Queue(queue::Plan),
-    Log(log::Plan),
-    Pending(pending::Plan),
-}
-
-enum Load {
-    Queue(queue::Load),
-    Log(log::Load),
-    Pending(pending::Load),
-}
-
-impl Plan {
-    fn new(settings: &Settings, run: String, cluster: &Cluster) -> Self {
-        let Settings { seed, rate, invisible, workload, .. } = *settings;
-        let target = Target::new(&workload.topic(), cluster);
-        let log_plan = |readers| log::Plan {
-            run: run.clone(),
-            seed,
-            members: log::Member::from_addresses(&cluster.clients, &cluster.brokers),
-            target: target.clone(),
-            queues: QUEUES,
-            rate,
-            senders: 4,
-            readers,
-            retries: true,
-        };
-        match workload {
-            Workload::Queue | Workload::Fifo => Self::Queue(queue::Plan {
-                run: run.clone(),
-                seed,
-                nodes: cluster.clients.clone(),
-                target: target.clone(),
-                queues: QUEUES,
-                fifo: workload == Workload::Fifo,
-                groups: workload.groups().iter().map(ToString::to_string).collect(),
-                rate,
-                senders: 4,
-                consumers: 3,
-                invisible,
-            }),
-            Workload::Log => Self::Log(log_plan(6)),
-            Workload::Delay => {
-                Self::Pending(pending::Plan { log: log_plan(3), kind: pending::PendingKind::Delay })
-            }
-            Workload::Txn => {
-                Self::Pending(pending::Plan { log: log_plan(3), kind: pending::PendingKind::Transaction })
-            }
-        }
-    }
-
-    fn start(&self, recorder: &Recorder) -> Load {
-        match self {
-            Self::Queue(plan) => Load::Queue(queue::Load::main(plan, recorder)),
-            Self::Log(plan) => Load::Log(log::Load::start(plan, recorder, 0)),
-            Self::Pending(plan) => Load::Pending(pending::Load::main(plan, recorder)),
-        }
-    }
-}
-
-impl Load {
-    async fn stop(self) -> anyhow::Result<()> {
-        match self {
-            Self::Queue(load) => load.stop().await,
-            Self::Log(load) => load.stop().await,
-            Self::Pending(load) => load.stop().await,
-        }
-    }
-}
-
 struct Phases<'a> {
-    settings: &'a Settings,
-    plan: Plan,
-    recorder: &'a Recorder,
-    cluster: &'a Arc<Cluster>,
-    observer: &'a Arc<Observer>,
+    context: &'a Context,
+    checker: &'static Checker,
 }
 
 impl Phases<'_> {
-    fn phase(&self, name: &str) {
-        self.recorder.record_event(Role::Harness, Payload::Phase(Phase { name: name.into() }));
-    }
-
-    async fn run(&self) -> anyhow::Result<()> {
+    async fn run(&self, mut driver: Box<dyn Driver>) -> anyhow::Result<()> {
+        let Context { observer, recorder, .. } = self.context;
         let stop_monitor = Arc::new(AtomicBool::new(false));
         let mut monitor = JoinSet::new();
-        monitor.spawn(watch(Arc::clone(self.observer), self.recorder.clone(), Arc::clone(&stop_monitor)));
-        let outcome = self.phases().await;
+        monitor.spawn(watch(Arc::clone(observer), recorder.clone(), Arc::clone(&stop_monitor)));
+        let outcome = self.phases(driver.as_mut()).await;
         stop_monitor.store(true, Ordering::Relaxed);
         while let Some(ended) = monitor.join_next().await {
             ended?;
@@ -296,19 +146,21 @@ impl Phases<'_> {
         outcome
     }
 
-    async fn phases(&self) -> anyhow::Result<()> {
+    async fn phases(&self, driver: &mut dyn Driver) -> anyhow::Result<()> {
+        let context = self.context;
+        let Context { settings, cluster, observer, recorder, .. } = context;
         let nemesis = Nemesis {
-            cluster: Arc::clone(self.cluster),
-            observer: Arc::clone(self.observer),
-            recorder: self.recorder.clone(),
-            classes: self.settings.faults.clone(),
-            seed: self.settings.seed,
-            interval: self.settings.interval,
-            coverage: Mutex::new(Coverage::new(&self.cluster.broker_groups)),
+            cluster: Arc::clone(cluster),
+            observer: Arc::clone(observer),
+            recorder: recorder.clone(),
+            classes: settings.faults.clone(),
+            seed: settings.seed,
+            interval: settings.interval,
+            coverage: Mutex::new(Coverage::new(&cluster.broker_groups)),
         };
-        self.phase("main");
-        let until = Instant::now() + self.settings.time_limit;
-        let load = self.plan.start(self.recorder);
+        context.phase("main");
+        let until = Instant::now() + settings.time_limit;
+        driver.start(context);
         let injected = if nemesis.classes.is_empty() {
             Ok(())
         } else {
@@ -319,36 +171,43 @@ impl Phases<'_> {
             Ok(()) => self.extend_main_phase(&nemesis).await,
             failed => failed,
         };
-        self.phase("heal");
-        load.stop().await?;
+        context.phase("heal");
+        driver.stop().await?;
         injected?;
         nemesis.heal().await?;
-        self.phase("recovery");
+        context.phase("recovery");
         let began = Instant::now();
-        let target = Target::new(&self.settings.workload.topic(), self.cluster);
         let recovered = async {
-            self.observer.wait_until_healthy(RECOVERY_TIMEOUT).await?;
-            self.observer.wait_until_routed(&target.topic, &self.cluster.clients, RECOVERY_TIMEOUT).await
+            observer.wait_until_healthy(RECOVERY_TIMEOUT).await?;
+            self.wait_until_routed().await
         };
         if let Err(problem) = recovered.await {
-            self.phase(&format!("failed: {problem}"));
+            context.phase(&format!("failed: {problem}"));
             return Ok(());
         }
-        let members = log::Member::from_addresses(&self.cluster.clients, &self.cluster.brokers);
-        admin::await_forwarding(&members, &target).await;
+        admin::await_forwarding(&context.members(), &context.target()).await;
         println!("recovery {:.1} s", began.elapsed().as_secs_f64());
-        self.final_phase().await
+        context.phase("final");
+        driver.finish(context).await?;
+        self.compare_members().await?;
+        context.phase("end");
+        Ok(())
+    }
+
+    async fn wait_until_routed(&self) -> anyhow::Result<()> {
+        let Context { settings, cluster, observer, .. } = self.context;
+        observer.wait_until_routed(&settings.workload.topic(), &cluster.clients, RECOVERY_TIMEOUT).await
     }
 
     /// Extends the main phase, with faults, until a slow host has issued enough sends for a verdict.
     async fn extend_main_phase(&self, nemesis: &Nemesis) -> anyhow::Result<()> {
         let shortfall = || {
-            let (issued, planned) = self.recorder.sends();
+            let (issued, planned) = self.context.recorder.sends(self.checker.is_send);
             checker::coverage::missing_sends(issued, planned)
         };
         let Some(reason) = shortfall() else { return Ok(()) };
         println!("longer   {reason}");
-        let (stop, end) = (AtomicBool::new(false), Instant::now() + 2 * self.settings.time_limit);
+        let (stop, end) = (AtomicBool::new(false), Instant::now() + 2 * self.context.settings.time_limit);
         let sent = async {
             while shortfall().is_some() && Instant::now() < end {
                 tokio::time::sleep(Duration::from_millis(500)).await;
@@ -361,66 +220,14 @@ impl Phases<'_> {
         injected
     }
 
-    /// Reads everything back with new clients and runs operations that must all succeed.
-    async fn final_phase(&self) -> anyhow::Result<()> {
-        self.phase("final");
-        let acknowledged = match &self.plan {
-            Plan::Queue(plan) => self.drain(plan).await?,
-            Plan::Log(plan) => self.scan(plan).await,
-            Plan::Pending(plan) => self.wait_and_scan(plan).await?,
-        };
-        if acknowledged < FINAL_OPERATIONS {
-            self.phase(&format!(
-                "failed: {acknowledged} of {FINAL_OPERATIONS} sends acknowledged after the recovery"
-            ));
+    async fn compare_members(&self) -> anyhow::Result<()> {
+        let Context { cluster, observer, recorder, .. } = self.context;
+        for group in &cluster.broker_groups {
+            let digest = observer.digest(group, RECOVERY_TIMEOUT).await?;
+            ensure!(digest.members as usize == cluster.brokers.len(), "a member's digest is missing");
+            recorder.record_event(Role::Harness, Payload::Digest(digest));
         }
-        for group in &self.cluster.broker_groups {
-            let digest = self.observer.digest(group, RECOVERY_TIMEOUT).await?;
-            ensure!(digest.members as usize == self.cluster.brokers.len(), "a member's digest is missing");
-            self.recorder.record_event(Role::Harness, Payload::Digest(digest));
-        }
-        self.phase("end");
         Ok(())
-    }
-
-    async fn drain(&self, plan: &queue::Plan) -> anyhow::Result<u64> {
-        let drain = queue::Load::drain(plan, self.recorder, DRAIN_PROCESS);
-        let quiet = self.settings.invisible + Duration::from_secs(3);
-        let drained = drain.await_quiet(quiet, DRAIN_TIMEOUT).await;
-        self.phase("probe");
-        let acknowledged = drain.send(FINAL_OPERATIONS, PROBE_PROCESS).await;
-        let settled = drain.await_quiet(quiet, DRAIN_TIMEOUT).await;
-        drain.stop().await?;
-        if drained && settled {
-            self.phase("drained");
-        }
-        Ok(acknowledged)
-    }
-
-    /// Sends, waits until no message is pending and checks have stopped, then scans.
-    async fn wait_and_scan(&self, plan: &pending::Plan) -> anyhow::Result<u64> {
-        let rest = pending::Load::rest(plan, self.recorder, DRAIN_PROCESS);
-        let acknowledged = rest.probe(FINAL_OPERATIONS, PROBE_PROCESS).await;
-        let quiet = rest.await_quiet(DRAIN_TIMEOUT).await;
-        rest.stop().await?;
-        if quiet {
-            self.phase("drained");
-        }
-        self.phase("scan");
-        for problem in log::scan_all(&plan.log, self.recorder, SCAN_PROCESS).await {
-            println!("scan     {problem}");
-        }
-        Ok(acknowledged)
-    }
-
-    /// Sends first, so that the scans must include those messages too.
-    async fn scan(&self, plan: &log::Plan) -> u64 {
-        let acknowledged = log::probe(plan, self.recorder, PROBE_PROCESS, FINAL_OPERATIONS).await;
-        self.phase("scan");
-        for problem in log::scan_all(plan, self.recorder, DRAIN_PROCESS).await {
-            println!("scan     {problem}");
-        }
-        acknowledged
     }
 }
 

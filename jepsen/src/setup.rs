@@ -16,8 +16,6 @@ use crate::cluster::Cluster;
 
 /// The first broker group, and the only one of the demo and the scripts.
 pub const BROKER_GROUP: &str = "broker-a";
-/// Its members.
-pub const BROKERS: [&str; 3] = ["b1", "b2", "b3"];
 const OK: i32 = 20_000;
 const ATTEMPTS: u32 = 60;
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::{Checker, Findings};
 use crate::history::record::{Fault, Payload, Record};
 use crate::history::{History, Operation, Outcome, queues};
 
@@ -26,13 +27,13 @@ pub fn time_of(records: &[Record], phase: &str) -> Option<u64> {
 }
 
 /// Describes each unmet coverage requirement.
-pub fn missing(history: &History, operations: &[Operation], functions: &[&str]) -> Vec<String> {
+pub fn missing(history: &History, operations: &[Operation], checker: &Checker) -> Vec<String> {
     let records = &history.records;
     let mut missing = Vec::new();
     let heal = time_of(records, "heal").unwrap_or(u64::MAX);
     let last = time_of(records, "final").unwrap_or(u64::MAX);
     for (phase, least) in [("main", OK_IN_MAIN), ("final", OK_IN_FINAL)] {
-        for function in functions {
+        for function in checker.functions {
             let in_phase = |op: &&Operation| if phase == "main" { op.start < heal } else { op.start >= last };
             let counted = operations.iter().filter(|op| op.outcome == Outcome::Ok).filter(in_phase);
             let ok = counted.filter(|op| op.values.function() == *function).count() as u64;
@@ -42,8 +43,8 @@ pub fn missing(history: &History, operations: &[Operation], functions: &[&str]) 
         }
     }
     missing.extend(missing_faults(history));
-    missing.extend(missing_broker_groups(history, operations));
-    let sends = operations.iter().filter(|c| c.start < heal && c.values.sent().is_some()).count();
+    missing.extend(missing_digests(history));
+    let sends = operations.iter().filter(|c| c.start < heal && (checker.is_send)(&c.values)).count();
     missing.extend(missing_sends(sends, history.header.planned_sends));
     if history.footer.as_ref().is_none_or(|footer| footer.end != "complete") {
         missing.push("the run did not finish".into());
@@ -96,36 +97,40 @@ fn missing_faults(history: &History) -> Vec<String> {
     missing
 }
 
-/// Describes the broker groups that stored too little or whose members were not compared.
-fn missing_broker_groups(history: &History, operations: &[Operation]) -> Vec<String> {
-    let mut missing = Vec::new();
-    for (group, stored) in stored_by_group(history, operations) {
-        if stored < STORED_PER_BROKER_GROUP {
-            missing.push(format!(
-                "{group} stored {stored} messages of phase main, at least {STORED_PER_BROKER_GROUP} are needed"
-            ));
-        }
-        let is_digest =
-            |record: &Record| matches!(&record.op, Payload::Digest(digest) if digest.group == group);
-        if !history.records.iter().any(is_digest) {
-            missing.push(format!("the members of {group} were not compared"));
-        }
-    }
-    missing
+/// Describes the broker groups whose members were not compared.
+fn missing_digests(history: &History) -> Vec<String> {
+    let is_compared = |group: &String| {
+        history.records.iter().any(|r| matches!(&r.op, Payload::Digest(digest) if digest.group == *group))
+    };
+    let groups = history.header.broker_groups.iter().filter(|group| !is_compared(group));
+    groups.map(|group| format!("the members of {group} were not compared")).collect()
 }
 
-/// Returns one line per broker group.
-pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
+/// Requires that messages of the main phase were received or pulled from every broker group.
+pub(super) fn messages(history: &History, operations: &[Operation]) -> Findings {
+    stored(history, "messages", &stored_by_group(history, operations))
+}
+
+/// Requires that every broker group stored enough of `what` in the main phase, and adds a note on each.
+/// `counts` is in the order of the header's broker groups.
+pub(super) fn stored(history: &History, what: &str, counts: &[usize]) -> Findings {
     let changes = leader_changes_by_group(&history.records);
-    let lines = stored_by_group(history, operations).into_iter().map(|(group, stored)| {
-        let changes = changes.get(group).copied().unwrap_or(0);
-        format!("{group}: {stored} messages of phase main, {changes} leader changes")
-    });
-    lines.collect()
+    let mut findings = Findings::default();
+    for (index, group) in history.header.broker_groups.iter().enumerate() {
+        let stored = counts.get(index).copied().unwrap_or(0);
+        if stored < STORED_PER_BROKER_GROUP {
+            findings.missing.push(format!(
+                "{group} stored {stored} {what} of phase main, at least {STORED_PER_BROKER_GROUP} are needed"
+            ));
+        }
+        let changes = changes.get(group.as_str()).copied().unwrap_or(0);
+        findings.notes.push(format!("{group}: {stored} {what} of phase main, {changes} leader changes"));
+    }
+    findings
 }
 
 /// Counts the messages of the main phase that were read from each broker group.
-fn stored_by_group<'a>(history: &'a History, operations: &[Operation]) -> Vec<(&'a str, usize)> {
+fn stored_by_group(history: &History, operations: &[Operation]) -> Vec<usize> {
     let heal = time_of(&history.records, "heal").unwrap_or(u64::MAX);
     let sent: BTreeSet<&str> =
         operations.iter().filter(|op| op.start < heal).filter_map(|op| op.values.sent()).collect();
@@ -143,8 +148,7 @@ fn stored_by_group<'a>(history: &'a History, operations: &[Operation]) -> Vec<(&
         }
     }
     let stored = |index| read.iter().filter(|(group, mid)| *group == index && sent.contains(mid)).count();
-    let groups = history.header.broker_groups.iter().enumerate();
-    groups.map(|(index, name)| (name.as_str(), stored(index))).collect()
+    (0..history.header.broker_groups.len()).map(stored).collect()
 }
 
 /// Counts the observed leader changes of all broker groups.

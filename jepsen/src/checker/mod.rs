@@ -1,6 +1,7 @@
 //! Checkers: pure functions from a history to anomalies, without clocks, randomness or I/O.
 
 pub mod availability;
+mod consumers;
 pub mod copies;
 pub mod coverage;
 pub mod fifo;
@@ -10,7 +11,9 @@ pub mod monitor;
 pub mod order;
 pub mod pending;
 pub mod queue;
+mod received;
 pub mod responses;
+mod scanned;
 pub mod script;
 
 use std::collections::BTreeMap;
@@ -72,92 +75,59 @@ pub struct Report {
     pub notes: Vec<String>,
 }
 
-/// Workloads that have a checker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Workload {
-    Queue,
-    Fifo,
-    Log,
-    Delay,
-    Transaction,
-    Script,
+/// What the checker of a workload found.
+#[derive(Debug, Default)]
+struct Findings {
+    anomalies: Vec<Anomaly>,
+    /// Unmet coverage requirements.
+    missing: Vec<String>,
+    notes: Vec<String>,
 }
 
-impl Workload {
-    /// Rejects unknown workloads, so that an unchecked history is never reported valid.
-    fn from_history(history: &History) -> Result<Self, HistoryError> {
-        match history.header.workload.as_str() {
-            "queue" => Ok(Self::Queue),
-            "fifo" => Ok(Self::Fifo),
-            "log" => Ok(Self::Log),
-            "delay" => Ok(Self::Delay),
-            "txn" => Ok(Self::Transaction),
-            "script" => Ok(Self::Script),
-            other => {
-                Err(HistoryError::Line { line: 1, problem: format!("no checker for the workload `{other}`") })
-            }
-        }
+/// The checker of one workload. The checks that apply to all workloads run in addition.
+#[derive(Debug)]
+pub struct Checker {
+    workload: &'static str,
+    /// The functions that coverage and availability are measured on.
+    pub functions: &'static [&'static str],
+    /// Selects the operations that `--rate` paces, which count as planned sends.
+    pub is_send: fn(&Payload) -> bool,
+    /// Describes unmet coverage requirements on operations, faults and digests.
+    coverage: fn(&History, &[Operation], &Checker) -> Vec<String>,
+    check: fn(&History, &[Operation]) -> Findings,
+}
+
+impl Checker {
+    /// Describes a checker with the usual coverage requirements, for a workload that paces messages.
+    const fn new(
+        workload: &'static str,
+        functions: &'static [&'static str],
+        check: fn(&History, &[Operation]) -> Findings,
+    ) -> Self {
+        Self { workload, functions, is_send: |op| op.sent().is_some(), coverage: coverage::missing, check }
     }
 
-    /// Returns the functions that coverage and availability are measured on.
-    fn functions(self) -> &'static [&'static str] {
-        match self {
-            Self::Queue | Self::Fifo => &["send", "receive", "ack"],
-            Self::Log => &["send", "pull", "bounds"],
-            Self::Delay => &["hold", "pull"],
-            Self::Transaction => &["hold", "end", "pull"],
-            Self::Script => &["send", "pull"],
-        }
+    /// Rejects unknown workloads, so that an unchecked history is never reported valid.
+    pub fn named(workload: &str) -> Result<&'static Self, HistoryError> {
+        let mut all = [received::CHECKERS, scanned::CHECKERS, consumers::CHECKERS].into_iter().flatten();
+        all.find(|checker| checker.workload == workload).ok_or_else(|| HistoryError::Line {
+            line: 1,
+            problem: format!("no checker for the workload `{workload}`"),
+        })
     }
 }
 
 /// Checks a history.
 pub fn check(history: &History) -> Result<Report, HistoryError> {
-    let workload = Workload::from_history(history)?;
-    let mut operations = history.operations()?;
+    let checker = Checker::named(&history.header.workload)?;
+    let operations = history.operations()?;
     let counts = counts(&operations);
-    let mut notes = availability::notes(&history.records, &operations, workload.functions());
-    notes.extend(coverage::notes(history, &operations));
-    let mut missing = match workload {
-        // A script is covered when all its steps ran.
-        Workload::Script => script::missing(history),
-        _ => coverage::missing(history, &operations, workload.functions()),
-    };
-    let mut anomalies = match workload {
-        Workload::Queue | Workload::Fifo => {
-            let copies = copies::separate(history, &mut operations);
-            if copies > 0 {
-                notes.push(format!("retries stored in a second broker group during an outage: {copies}"));
-            }
-            let deliveries = deliveries(&operations);
-            let drained = coverage::drained(history);
-            if !drained {
-                missing.push("the final drain did not finish: losses cannot be excluded".into());
-            }
-            notes.extend(queue::notes(&operations, &deliveries));
-            let mut anomalies = queue::check(&operations, &deliveries, &history.header.groups, drained);
-            anomalies.extend(lease::check(&operations, &deliveries));
-            anomalies.extend(order::check(&operations, &deliveries));
-            anomalies.extend(match workload {
-                Workload::Fifo => fifo::check(&operations, &deliveries, &history.header.groups),
-                _ => order::delivery_order(&deliveries),
-            });
-            anomalies
-        }
-        Workload::Delay | Workload::Transaction => {
-            if !coverage::drained(history) {
-                missing.push("pending messages were not drained: losses cannot be excluded".into());
-            }
-            missing.extend(pending::missing(history, &operations, workload == Workload::Transaction));
-            notes.extend(pending::notes(history, &operations));
-            pending::check(history, &operations)
-        }
-        Workload::Log | Workload::Script => {
-            missing.extend(log::missing(&script::scanners(history), &operations));
-            notes.extend(log::notes(&operations));
-            log::check(&operations)
-        }
-    };
+    let findings = (checker.check)(history, &operations);
+    let mut notes = availability::notes(&history.records, &operations, checker.functions);
+    notes.extend(findings.notes);
+    let mut missing = (checker.coverage)(history, &operations, checker);
+    missing.extend(findings.missing);
+    let mut anomalies = findings.anomalies;
     anomalies.extend(script::check(&history.records));
     anomalies.extend(monitor::check(&history.records));
     anomalies.extend(responses::check(&operations));

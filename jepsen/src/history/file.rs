@@ -189,9 +189,9 @@ impl Recorder {
     }
 
     /// Returns the numbers of invoked and planned sends.
-    pub fn sends(&self) -> (usize, u64) {
+    pub fn sends(&self, is_send: fn(&record::Payload) -> bool) -> (usize, u64) {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.op.sent().is_some());
+        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && is_send(&r.op));
         (begun.count(), inner.header.planned_sends)
     }
 

@@ -1,5 +1,6 @@
 //! The history of a run, stored as JSON lines: a header, records and a footer.
 
+pub mod consumers;
 pub mod file;
 pub mod operation;
 pub mod queues;

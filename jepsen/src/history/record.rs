@@ -11,6 +11,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::consumers::ConsumerOp;
+
 /// Version of the line format, in the header.
 pub const SCHEMA: u32 = 1;
 
@@ -113,6 +115,9 @@ pub enum Payload {
     Phase(Phase),
     /// Digests of all members were compared.
     Digest(Digest),
+    /// An operation on the state of a consumer group.
+    #[serde(untagged)]
+    Consumer(ConsumerOp),
 }
 
 impl Payload {
@@ -141,6 +146,7 @@ impl Payload {
             Payload::Status(_) => "status",
             Payload::Phase(_) => "phase",
             Payload::Digest(_) => "digest",
+            Payload::Consumer(op) => op.function(),
         }
     }
 }
