@@ -50,6 +50,14 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Write the HTML report of a recorded history
+    Report {
+        /// history.jsonl of a run
+        file: PathBuf,
+        /// File to write or replace [default: report.html next to the history]
+        #[arg(long)]
+        out: Option<PathBuf>,
+    },
 }
 
 #[derive(Args)]

@@ -15,6 +15,7 @@ pub mod history;
 pub mod ledger;
 pub mod mutants;
 pub mod nemesis;
+pub mod report;
 pub mod rpc;
 pub mod run;
 pub mod script;

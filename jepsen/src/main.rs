@@ -72,6 +72,7 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             }
             Ok(verdict::exit_code(report.verdict))
         }
+        Command::Report { file, out } => mq_jepsen::report::write_stored(&file, out.as_deref()),
         Command::Test(test) => run_with(test_settings(test), run::test),
         Command::Doctor => block_on(doctor::run()),
         Command::Script(script) => run_with(script_settings(script), script::run),

@@ -60,12 +60,14 @@ pub fn summary(history: &History, report: &Report) -> String {
     text
 }
 
-/// Prints the summary and writes `results.json` and `summary.txt` to `out`.
+/// Prints the summary and writes `results.json`, `summary.txt` and `report.html` to `out`.
 pub fn write_report(out: &Path, history: &History, report: &Report) -> anyhow::Result<()> {
     let summary = summary(history, report);
-    println!("{summary}");
+    let page = out.join(crate::report::FILE_NAME);
+    println!("report   {}\n{summary}", page.display());
     let mut results = serde_json::to_vec_pretty(report)?;
     results.push(b'\n');
     write_new(&out.join("results.json"), &results)?;
-    write_new(&out.join("summary.txt"), format!("{summary}\n").as_bytes())
+    write_new(&out.join("summary.txt"), format!("{summary}\n").as_bytes())?;
+    write_new(&page, crate::report::render(history, Ok(report)).as_bytes())
 }

@@ -70,11 +70,17 @@ pub struct History {
 impl History {
     /// Reads a file; checks the footer's count and checksum, not yet the rules of [`History::operations`].
     pub fn read(path: &Path) -> Result<Self, HistoryError> {
+        let (history, damage) = Self::read_prefix(path)?;
+        damage.map_or(Ok(history), Err)
+    }
+
+    /// Reads a file up to its first defect, and returns that too. Fails only if there is no usable header.
+    pub fn read_prefix(path: &Path) -> Result<(Self, Option<HistoryError>), HistoryError> {
         let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
         let reader = BufReader::new(File::open(path).map_err(io)?);
         let (mut header, mut footer, mut records) = (None, None, Vec::new());
         let mut digest = Sha256::new();
-        for (number, text) in (1u64..).zip(reader.lines()) {
+        let read = (1u64..).zip(reader.lines()).try_for_each(|(number, text)| {
             let text = text.map_err(io)?;
             let wrong = |problem: String| HistoryError::Line { line: number, problem };
             if footer.is_some() {
@@ -90,14 +96,18 @@ impl History {
                     records.push(*record);
                 }
             }
-        }
-        let header = header.ok_or(HistoryError::Line { line: 1, problem: "no header".into() })?;
+            Ok(())
+        });
+        let Some(header) = header else {
+            return Err(read.err().unwrap_or(HistoryError::Line { line: 1, problem: "no header".into() }));
+        };
         if header.schema != SCHEMA {
             let problem = format!("schema {} where {SCHEMA} was expected", header.schema);
             return Err(HistoryError::Line { line: 1, problem });
         }
-        check_footer(footer.as_ref(), records.len(), &hex::encode(digest.finalize()))?;
-        Ok(Self { header, records, footer })
+        let sha256 = hex::encode(digest.finalize());
+        let damage = read.and_then(|()| check_footer(footer.as_ref(), records.len(), &sha256)).err();
+        Ok((Self { header, records, footer }, damage))
     }
 
     /// Validates the records and pairs invocations with completions.

@@ -1,0 +1,68 @@
+//! The chart of completions per second: a plot per function, with a line per outcome.
+
+use std::fmt::Write as _;
+
+use maud::{Markup, html};
+
+use super::chart::{Axis, Chart, LEFT, bar_key, path_key, round_up};
+use super::text::{self, SECOND};
+use super::{OUTCOMES, Run};
+use crate::history::{Operation, Outcome};
+
+const HEIGHT: u32 = 60;
+/// Most intervals in which completions are counted.
+const INTERVALS: u64 = 160;
+
+/// Draws the chart.
+pub(super) fn section(run: &Run) -> Markup {
+    let step = run.axis.step(INTERVALS);
+    let mut chart = Chart::new(run.axis, &run.events);
+    for (function, operations) in &run.by_function {
+        chart.heading(function);
+        let top = chart.y;
+        let series = OUTCOMES.map(|(outcome, name)| (name, rates(operations, outcome, run.axis, step)));
+        let highest = series.iter().flat_map(|(_, rates)| rates).copied().fold(0.0, f64::max);
+        let max = round_up(highest.ceil() as u64);
+        let line = |rates: &[f64]| {
+            let mut path = format!("M{LEFT} {}", top + HEIGHT);
+            for (interval, rate) in (1u64..).zip(rates) {
+                let y = top + HEIGHT - (rate / max as f64 * f64::from(HEIGHT)).round() as u32;
+                let _ = write!(path, "V{y}H{}", run.axis.x(interval.saturating_mul(step)));
+            }
+            path
+        };
+        let plot = html! {
+            (Chart::grid_line(top, &format!("{}/s", text::count(max as usize))))
+            (Chart::grid_line(top + HEIGHT, "0"))
+            @for (name, rates) in series.iter().filter(|(_, rates)| rates.iter().any(|rate| *rate > 0.0)) {
+                path class={ "line " (name) } d=(line(rates)) {}
+            }
+        };
+        chart.add(plot, HEIGHT);
+        chart.time_axis();
+    }
+    html! {
+        section #rate {
+            h2 { "Rate" }
+            @if run.operations.iter().all(|op| op.end.is_none()) {
+                p.hint { "No operation completed." }
+            } @else {
+                p.legend {
+                    @for (_, name) in OUTCOMES { (path_key(&format!("line {name}"), "M0 6h24", name)) }
+                    (bar_key("band", "during a fault"))
+                    span.hint { "Completions per second, counted in each " (text::duration(step)) "." }
+                }
+                (chart.finish("Completions per second of each function over time"))
+            }
+        }
+    }
+}
+
+/// Returns the completions per second in each interval of length `step`.
+pub(super) fn rates(operations: &[&Operation], outcome: Outcome, axis: Axis, step: u64) -> Vec<f64> {
+    let mut counts = vec![0u32; (axis.to / step) as usize + 1];
+    for end in operations.iter().filter(|op| op.outcome == outcome).filter_map(|op| op.end) {
+        counts[(end / step) as usize] += 1;
+    }
+    counts.into_iter().map(|count| f64::from(count) * SECOND as f64 / step as f64).collect()
+}
