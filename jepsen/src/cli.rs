@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mq_jepsen::cluster::Options;
-use mq_jepsen::run;
+use mq_jepsen::{gaps, run, soak};
 
 use crate::commands::{LedgerArgs, ListKind};
 
@@ -32,6 +32,8 @@ pub(crate) enum Command {
     Script(Script),
     /// Repeatedly cut the power of random machines under load, with three restarts after each cut
     PowerCuts(PowerCuts),
+    /// Run every workload in every layout under random faults, resuming earlier runs of this build (needs root)
+    Soak(Soak),
     /// Verify that the suite detects each seeded bug and passes without it
     Mutants(Mutants),
     /// Show, query or record the test runs of the current commit
@@ -84,6 +86,9 @@ pub(crate) struct LayoutArgs {
     /// Address the nodes by host name: localhost, or node1.test and so on in a sandbox
     #[arg(long)]
     pub(crate) host_names: bool,
+    /// Use two brokers and a witness on the third name server, instead of three brokers
+    #[arg(long)]
+    pub(crate) pair: bool,
 }
 
 #[derive(Args)]
@@ -126,6 +131,9 @@ pub(crate) struct Gaps {
     /// Fault to inject into the leader of each broker group in turn
     #[arg(long, value_enum, default_value = "kill")]
     pub(crate) fault: Fault,
+    /// Members of a pair to signal, in turn [default: all]
+    #[arg(long, value_enum, value_delimiter = ',', requires = "pair")]
+    pub(crate) victim: Vec<gaps::Victim>,
     /// Number of rounds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) count: u32,
@@ -190,6 +198,49 @@ pub(crate) struct PowerCuts {
 }
 
 #[derive(Args)]
+pub(crate) struct Soak {
+    /// Directory of the server binaries; together with this program, they identify the build
+    #[arg(long)]
+    pub(crate) bin: PathBuf,
+    /// Script that starts and stops local clusters
+    #[arg(long, default_value = "deploy/cluster.sh")]
+    pub(crate) script: PathBuf,
+    /// Hours under load that the valid runs must total; every workload and layout needs one valid run anyway
+    #[arg(long, value_parser = hours, required_unless_present = "show")]
+    pub(crate) hours: Option<Duration>,
+    /// Print the totals of this build without running anything
+    #[arg(long, conflicts_with_all = ["hours", "jobs", "time_limit", "rate", "interval", "timers", "seed", "out", "script"])]
+    pub(crate) show: bool,
+    /// Number of concurrent runs
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
+    pub(crate) jobs: u8,
+    /// Workloads to run [default: all]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub(crate) workload: Vec<run::Workload>,
+    /// Layouts to run [default: all]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub(crate) layout: Vec<soak::Layout>,
+    /// Duration of each run's main phase
+    #[arg(long, default_value = "2m", value_parser = soak_time_limit)]
+    pub(crate) time_limit: Duration,
+    /// Sends per second in each run
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) rate: u32,
+    /// Mean interval between faults
+    #[arg(long, default_value = "2500ms", value_parser = positive_duration)]
+    pub(crate) interval: Duration,
+    /// Raft timer profile
+    #[arg(long, default_value = "test", value_parser = ["lan", "wan", "test"])]
+    pub(crate) timers: String,
+    /// Seed of the first run [default: random]
+    #[arg(long)]
+    pub(crate) seed: Option<u64>,
+    /// Output directory; valid runs are deleted
+    #[arg(long, default_value = "jepsen-store/soak")]
+    pub(crate) out: PathBuf,
+}
+
+#[derive(Args)]
 pub(crate) struct Script {
     #[command(flatten)]
     pub(crate) at: ClusterArgs,
@@ -215,7 +266,7 @@ pub(crate) struct Test {
     /// Workload to run
     #[arg(long, value_enum)]
     pub(crate) workload: run::Workload,
-    /// Faults: kill, pause, kill-all; with --sandbox also cut, power, torn, full, stall, sync-error, file; empty for none
+    /// Faults: kill, pause, kill-all, member; with --sandbox also cut, delay, clock, power, torn, full, stall, sync-error, file, combined; empty for none
     #[arg(long, value_delimiter = ',', default_value = "kill,pause")]
     pub(crate) nemesis: Vec<String>,
     /// Give each machine its own network and disk, so that these can fail (needs root)
@@ -257,6 +308,22 @@ fn positive_duration(text: &str) -> Result<Duration, String> {
     if duration.as_millis() == 0 { Err("must be at least 1ms".to_owned()) } else { Ok(duration) }
 }
 
+fn hours(text: &str) -> Result<Duration, &'static str> {
+    match text.parse::<f64>() {
+        Ok(hours @ 0.0..=10_000.0) => Ok(Duration::from_secs_f64(hours * 3_600.0)),
+        _ => Err("expected a number from 0 to 10000"),
+    }
+}
+
+fn soak_time_limit(text: &str) -> Result<Duration, String> {
+    let duration = positive_duration(text)?;
+    if (10..=3_600).contains(&duration.as_secs()) {
+        Ok(duration)
+    } else {
+        Err("expected 10s to 1h".to_owned())
+    }
+}
+
 impl Cli {
     /// Rejects combinations in which an option would have no effect.
     pub(crate) fn validate(self) -> Result<Self, clap::Error> {
@@ -283,11 +350,11 @@ impl LayoutArgs {
     /// Formats the options that differ from their defaults, for the command that reproduces a run.
     pub(crate) fn command_options(&self) -> String {
         let groups = if self.groups > 1 { format!(" --groups {}", self.groups) } else { String::new() };
-        groups + if self.host_names { " --host-names" } else { "" }
+        groups + if self.host_names { " --host-names" } else { "" } + if self.pair { " --pair" } else { "" }
     }
 
     pub(crate) fn apply(&self, options: Options) -> Options {
-        Options { groups: self.groups, host_names: self.host_names, ..options }
+        Options { groups: self.groups, host_names: self.host_names, pair: self.pair, ..options }
     }
 }
 
@@ -309,6 +376,8 @@ impl ClusterArgs {
             sandbox: false,
             groups: 1,
             host_names: false,
+            pair: false,
+            clocks: false,
         }
     }
 }

@@ -5,31 +5,38 @@
 use std::fs::File;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use anyhow::{Context, anyhow, ensure};
+use mq_runtime::clock::SystemClock;
 
 use crate::generator::stream;
+use crate::sys::clock::Clocks;
+use crate::sys::delay::SlowLinks;
 use crate::sys::disk::{Disk, lost_bytes};
-use crate::sys::switch::{NETWORK, Switch, name};
+use crate::sys::switch::{NETWORK, Switch, at_site};
+use crate::sys::tool;
 use crate::sys::trace::{SyncFault, Trace};
 use crate::verdict;
 
 const PORT: u16 = 4_000;
 const DISK_MIB: u64 = 64;
+const DELAY: Duration = Duration::from_millis(100);
+const CLOCK_STEP_MS: u64 = 90_250;
 /// Timeout for a connection to succeed or a sync fault to trigger.
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// Runs all probes. Exits with the `unknown` code if a primitive is missing.
 pub async fn run() -> anyhow::Result<ExitCode> {
     let disk = Disk::create(Path::new("/run/doctor-image"), Path::new("/run/doctor"), DISK_MIB);
+    let switch = Switch::create(2);
     let probes = [
         ("namespaces, mounts", "all", Ok(format!("pid {} in a new namespace", std::process::id()))),
-        ("bridge, nftables", "cut", partition().await),
+        ("bridge, nftables", "cut", partition(&switch).await),
+        ("TUN devices", "delay", delay(&switch).await),
+        ("libfaketime", "clock", clock()),
         (
             "loop ext4",
             "power, torn, full, stall",
@@ -66,19 +73,9 @@ fn with_disk(
     }
 }
 
-/// Opens a listener in the network namespace of `site`, from a thread that enters it.
-fn listen(site: u8) -> anyhow::Result<TcpListener> {
-    let opened = std::thread::spawn(move || {
-        let namespace = File::open(format!("/run/netns/{}", name(site)))?;
-        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-        anyhow::Ok(TcpListener::bind(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT))?)
-    });
-    opened.join().map_err(|_| anyhow::anyhow!("listener thread panicked"))?
-}
-
-async fn partition() -> anyhow::Result<String> {
-    let switch = Switch::create(2)?;
-    let _port = listen(2)?;
+async fn partition(switch: &anyhow::Result<Switch>) -> anyhow::Result<String> {
+    let switch = switch.as_ref().map_err(|error| anyhow!("{error:#}"))?;
+    let _port = at_site(2, || Ok(TcpListener::bind(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, PORT))?))?;
     let end = Instant::now() + LIMIT;
     while !switch.connects(1, 2, PORT).await? {
         ensure!(Instant::now() < end, "{NETWORK}.1 cannot reach {NETWORK}.2");
@@ -89,6 +86,26 @@ async fn partition() -> anyhow::Result<String> {
     switch.heal(1)?;
     ensure!(switch.connects(1, 2, PORT).await?, "cannot connect after healing the partition");
     Ok("partitioned and healed".into())
+}
+
+async fn delay(switch: &anyhow::Result<Switch>) -> anyhow::Result<String> {
+    let switch = switch.as_ref().map_err(|error| anyhow!("{error:#}"))?;
+    let slow = SlowLinks::start(&[(1, 2)], &(DELAY..=DELAY), 1)?;
+    let delayed = switch.round_trip(1, 2).await?;
+    slow.stop().await?;
+    ensure!(delayed >= DELAY, "a round trip took {delayed:.1?} with a delay of {DELAY:?}");
+    Ok(format!("round trip {delayed:.1?}, then {:.1?}", switch.round_trip(1, 2).await?))
+}
+
+fn clock() -> anyhow::Result<String> {
+    let clocks = Clocks::create()?;
+    clocks.set("doctor", -CLOCK_STEP_MS.cast_signed())?;
+    let command = [clocks.environment("doctor"), vec!["date".into(), "+%s%3N".into()]].concat();
+    let before = SystemClock::wall_now_ms();
+    let reported: u64 = tool("env", &command)?.trim().parse().context("date printed no number")?;
+    let real = before..=SystemClock::wall_now_ms();
+    ensure!(real.contains(&(reported + CLOCK_STEP_MS)), "date printed {reported} ms during {real:?}");
+    Ok(format!("{CLOCK_STEP_MS} ms behind"))
 }
 
 fn power(disk: &Disk) -> anyhow::Result<String> {

@@ -1,6 +1,6 @@
 //! Measures failover time: per round, the longest gap between acknowledged sends of the native client at a
 //! steady rate while the leader is killed or paused. With several broker groups, their leaders take turns
-//! and a gap is measured within a group.
+//! and a gap is measured within a group. In a pair, the [`Victim`]s take turns too.
 
 mod full_load;
 
@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use clap::ValueEnum;
 use mq_client::Client;
 
-use crate::cluster::{Cluster, Observer, Options, Signal};
-use crate::demo::checker::{Outcome, longest_gap};
+use crate::cluster::{Cluster, NodeView, Observer, Options, Signal};
+use crate::demo::checker::{Outcome, Sent, longest_gap};
 use crate::demo::send::Sender;
 use crate::setup;
 use full_load::{FullLoad, first_receive};
@@ -24,8 +25,23 @@ const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Seconds of sending before the signal, and per round.
 const BEFORE_S: u32 = 1;
 const ROUND_S: u32 = 5;
+/// Seconds for which a slave is paused to make it lag. Shorter pauses leave all it misses in its sockets.
+const LAG_S: u32 = 3;
 
-/// The signal sent to the leader.
+/// The member that gets the signal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Victim {
+    /// The leader
+    Master,
+    /// The other broker of a pair
+    Slave,
+    /// The name server that hosts the witness
+    Witness,
+    /// The leader of a pair, while only the witness has its latest entries
+    MasterWhileSlaveLags,
+}
+
+/// The signal sent to the victim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL.
@@ -41,8 +57,10 @@ pub enum Fault {
 pub struct Settings {
     /// Cluster options.
     pub cluster: Options,
-    /// The signal sent to the leader.
+    /// The signal sent to the victim.
     pub fault: Fault,
+    /// The victims, which take turns; not empty.
+    pub victims: Vec<Victim>,
     /// Number of rounds.
     pub count: u32,
     /// Sends per second.
@@ -60,6 +78,7 @@ pub struct Settings {
 /// Measurements of one round.
 #[derive(Debug, Clone, Copy)]
 struct Round {
+    victim: Victim,
     gap: Duration,
     receive: Option<Duration>,
 }
@@ -77,6 +96,12 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
         bail!("nothing was measured")
     };
     println!("{} rounds: shortest {first:.0?}, median {median:.0?}, longest {last:.0?}", gaps.len());
+    for victim in settings.victims.iter().filter(|_| settings.victims.len() > 1) {
+        let gaps = rounds.iter().filter(|round| round.victim == *victim).map(|round| round.gap);
+        if let (Some(longest), Some(name)) = (gaps.max(), victim.to_possible_value()) {
+            println!("{}: longest {longest:.0?}", name.get_name());
+        }
+    }
     let receive = rounds.iter().filter_map(|round| round.receive).max();
     let above = |limit: Option<Duration>, value: Option<Duration>| {
         limit.zip(value).is_some_and(|(limit, value)| value > limit)
@@ -123,18 +148,21 @@ async fn round(
         }
         None => None,
     };
-    let lines = (0..ROUND_S * settings.rate).map(|line| format!("{number} {line}").into_bytes()).collect();
+    let turn = number as usize - 1;
+    let victim = settings.victims[turn % settings.victims.len()];
+    let group = &cluster.broker_groups[turn / settings.victims.len() % cluster.broker_groups.len()];
+    let seconds = ROUND_S + if victim == Victim::MasterWhileSlaveLags { LAG_S } else { 0 };
+    let lines = (0..seconds * settings.rate).map(|line| format!("{number} {line}").into_bytes()).collect();
     let sender = Sender::new(client, TOPIC, Arc::new(lines), settings.rate)?;
     let sending = sender.start();
-    let part = u64::from(BEFORE_S * 100 / ROUND_S);
+    let part = u64::from(BEFORE_S * 100 / seconds);
     let end = Instant::now() + HEALTHY_TIMEOUT;
     while sender.percent() < part {
         ensure!(Instant::now() < end, "only {} % are sent after {HEALTHY_TIMEOUT:?}", sender.percent());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let group = &cluster.broker_groups[(number as usize - 1) % cluster.broker_groups.len()];
     let leader = observer.leader_of_group(group).await.context("no leader to signal")?;
-    inject(settings.fault, cluster, &leader.node).await?;
+    let (node, note) = signal_victim(settings.fault, victim, (cluster, observer), &leader).await?;
     let receive = match load {
         Some(load) => {
             let took = first_receive(client, TOPIC, CONSUMER_GROUP).await?;
@@ -145,30 +173,76 @@ async fn round(
     };
     let outcome = sending.outcome().await;
     let next = observer.leader_of_group(group).await;
-    heal(settings.fault, cluster, &leader.node).await?;
+    heal(settings.fault, cluster, &node).await?;
     observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     let (sent, _) = outcome?;
     let next = next.context("no new leader at the end of the round")?;
     // The measurement is meaningless without a leader change.
-    ensure!(next.group.term > leader.group.term, "{} was not the leader when signalled", leader.node);
+    ensure!(
+        node != leader.node || next.group.term > leader.group.term,
+        "{node} was not the leader when signalled"
+    );
     let failed = sent.iter().filter(|sent| !matches!(sent.outcome, Outcome::Acknowledged { .. })).count();
-    let mut gap = Duration::ZERO;
-    for group in &cluster.broker_groups {
-        let own: Vec<_> =
-            sent.iter().filter(|sent| sent.broker_group.as_ref() == Some(group)).cloned().collect();
-        let (ns, _) =
-            longest_gap(&own).with_context(|| format!("{group} acknowledged fewer than two sends"))?;
-        gap = gap.max(Duration::from_nanos(ns));
-    }
+    let gap = longest_group_gap(&cluster.broker_groups, &sent)?;
     println!(
-        "round {number}: {} (term {}) to {} (term {}): longest gap {gap:.0?}, {failed} of {} not acknowledged",
+        "round {number}: {note}{} (term {}) to {} (term {}): longest gap {gap:.0?}, {failed} of {} not acknowledged",
         leader.node,
         leader.group.term,
         next.node,
         next.group.term,
         sent.len()
     );
-    Ok(Round { gap, receive })
+    Ok(Round { victim, gap, receive })
+}
+
+/// Returns the longest gap within any one broker group.
+fn longest_group_gap(groups: &[String], sent: &[Sent]) -> anyhow::Result<Duration> {
+    let mut gap = Duration::ZERO;
+    for group in groups {
+        let own: Vec<_> =
+            sent.iter().filter(|sent| sent.broker_group.as_ref() == Some(group)).cloned().collect();
+        let (ns, _) =
+            longest_gap(&own).with_context(|| format!("{group} acknowledged fewer than two sends"))?;
+        gap = gap.max(Duration::from_nanos(ns));
+    }
+    Ok(gap)
+}
+
+/// Signals the victim. Returns its name, and a note unless it is simply the leader.
+async fn signal_victim(
+    fault: Fault,
+    victim: Victim,
+    (cluster, observer): (&Cluster, &Observer),
+    leader: &NodeView,
+) -> anyhow::Result<(String, String)> {
+    let mut brokers = cluster.brokers.iter().map(|(node, _)| node);
+    let slave = brokers.find(|node| **node != leader.node).context("no second broker")?;
+    let (node, note) = match victim {
+        Victim::Master => (&leader.node, String::new()),
+        Victim::Slave => (slave, format!("slave {slave} signalled, ")),
+        Victim::Witness => {
+            let (witness, _) = cluster.witness.as_ref().context("no witness")?;
+            (witness, format!("witness {witness} signalled, "))
+        }
+        Victim::MasterWhileSlaveLags => {
+            cluster.pause(&[slave]).await?;
+            tokio::time::sleep(Duration::from_secs(LAG_S.into())).await;
+            let views = observer.broker(&leader.node).await.unwrap_or_default();
+            let status =
+                views.into_iter().map(|view| view.group).find(|group| group.group == leader.group.group);
+            let status = status.context("the master does not respond")?;
+            let matched =
+                status.members.iter().find(|member| member.node == *slave).and_then(|m| m.matched_index);
+            let lag = matched.map_or(0, |matched| status.committed_index.saturating_sub(matched));
+            ensure!(lag > 0, "{slave} does not lag behind {}", leader.node);
+            (&leader.node, format!("slave {lag} entries behind, "))
+        }
+    };
+    inject(fault, cluster, node).await?;
+    if victim == Victim::MasterWhileSlaveLags {
+        heal(Fault::Stop, cluster, slave).await?;
+    }
+    Ok((node.clone(), note))
 }
 
 async fn inject(fault: Fault, cluster: &Cluster, node: &str) -> anyhow::Result<()> {

@@ -1,10 +1,11 @@
-//! Records long test runs per commit, outside the checkout, so that an interrupted `create long` can resume.
+//! Records long test runs per commit, outside the checkout, so that an interrupted `make long` can resume.
 //!
 //! ```text
 //! {"commit":"1735e93…","cell":"script amnesia","seed":17,"count":1,"seconds":6,"exit":0}
 //! ```
 //!
-//! Only runs that exit with 0 count, and none count in a checkout with uncommitted changes.
+//! Only runs that exit with 0 count, and none count in a checkout with uncommitted changes. Soak runs
+//! are recorded per build instead, with its hash in place of the commit.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::tool;
 
-/// The current user's ledger, bound to the checked-out commit.
+/// The current user's ledger, bound to the checked-out commit or to a build.
 #[derive(Debug, Clone)]
 pub struct Ledger {
     path: PathBuf,
@@ -35,6 +36,22 @@ struct Entry {
     count: u32,
     seconds: u64,
     exit: i32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    soak: Option<SoakRecord>,
+}
+
+/// What a soak run adds to its [`RunRecord`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SoakRecord {
+    /// Command line that repeats the run.
+    pub command: String,
+    /// Leader changes of the broker groups.
+    pub leader_changes: u64,
+    /// Power cuts that lost data.
+    pub power_cuts: u64,
+    /// Output directory of a run that was not valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept: Option<PathBuf>,
 }
 
 /// A finished run.
@@ -55,12 +72,17 @@ pub struct RunRecord<'a> {
 impl Ledger {
     /// Opens the ledger for the checkout in the working directory.
     pub fn open() -> anyhow::Result<Self> {
+        Self::for_build(&commit()?)
+    }
+
+    /// Opens the ledger for the build with this hash.
+    pub fn for_build(hash: &str) -> anyhow::Result<Self> {
         let state = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
         let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".local/state"));
         let state = state.filter(|path| path.is_absolute()).or_else(home);
         let dir = state.context("neither XDG_STATE_HOME nor HOME is set")?.join("raftmq");
         std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-        Ok(Self { path: dir.join("ledger.jsonl"), commit: commit()? })
+        Ok(Self { path: dir.join("ledger.jsonl"), commit: hash.to_owned() })
     }
 
     /// Returns the path of the ledger file.
@@ -92,6 +114,14 @@ impl Ledger {
         Ok(counts)
     }
 
+    /// Returns the cell, seconds, exit code and details of each soak run of this build.
+    pub fn soak_runs(&self) -> anyhow::Result<Vec<(String, u64, i32, SoakRecord)>> {
+        let entries = self.entries()?.into_iter().filter(|entry| entry.commit == self.commit);
+        Ok(entries
+            .filter_map(|entry| Some((entry.test_case, entry.seconds, entry.exit, entry.soak?)))
+            .collect())
+    }
+
     fn entries(&self) -> anyhow::Result<Vec<Entry>> {
         let text = match std::fs::read_to_string(&self.path) {
             Ok(text) => text,
@@ -106,6 +136,15 @@ impl Ledger {
 
     /// Records a run.
     pub fn add(&self, run: &RunRecord<'_>) -> anyhow::Result<()> {
+        self.append(run, None)
+    }
+
+    /// Records a soak run.
+    pub fn add_soak(&self, run: &RunRecord<'_>, soak: &SoakRecord) -> anyhow::Result<()> {
+        self.append(run, Some(soak.clone()))
+    }
+
+    fn append(&self, run: &RunRecord<'_>, soak: Option<SoakRecord>) -> anyhow::Result<()> {
         let RunRecord { test_case, seed, count, seconds, exit } = *run;
         let entry = Entry {
             commit: self.commit.clone(),
@@ -114,6 +153,7 @@ impl Ledger {
             count,
             seconds,
             exit,
+            soak,
         };
         let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
         let line = format!("{}\n", serde_json::to_string(&entry)?);
@@ -156,6 +196,21 @@ mod tests {
             ["a", "b", "c", "a+"].map(|commit| ledger(dir.path(), commit).count("cuts").expect("readable"));
         assert_eq!(counted, [13, 7, 0, 0]);
         assert_eq!(ledger(dir.path(), "a").counts().expect("readable").len(), 2);
+    }
+
+    #[test]
+    fn soak_runs_are_read_back_for_their_build_only() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let run = RunRecord { test_case: "log pair", seed: Some(1), count: 1, seconds: 61, exit: 0 };
+        let soak = SoakRecord { leader_changes: 4, power_cuts: 2, ..SoakRecord::default() };
+        ledger(dir.path(), "a").add(&run).expect("written");
+        for build in ["a", "b"] {
+            ledger(dir.path(), build).add_soak(&run, &soak).expect("written");
+        }
+        assert_eq!(
+            ledger(dir.path(), "a").soak_runs().expect("readable"),
+            [("log pair".into(), 61, 0, soak)]
+        );
     }
 
     #[test]

@@ -9,17 +9,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::Parser;
 use clap::error::ErrorKind;
+use clap::{Parser, ValueEnum};
 use mq_jepsen::nemesis::schedule::Class;
 use mq_jepsen::script::power_cuts;
 use mq_jepsen::sys::sandbox;
-use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, verdict};
+use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, soak, verdict};
+use tokio::signal::unix::SignalKind;
 
 mod cli;
 mod commands;
 
-use cli::{Cli, ClusterArgs, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Test};
+use cli::{Cli, ClusterArgs, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Soak, Test};
 
 fn main() -> ExitCode {
     let cli = match Cli::try_parse().and_then(Cli::validate) {
@@ -84,25 +85,10 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             let ClusterArgs { script, bin, timers, port_base: _ } = at;
             power_cuts::run(&power_cuts::Settings { script, bin, timers, count, resume, seed, out })
         }
-        Command::Gaps(arguments) => {
-            let Gaps { at, layout, fault, count, rate, median_max, longest_max, full_load, receive_max, dir } =
-                arguments;
-            let fault = match fault {
-                Fault::Kill => gaps::Fault::Kill,
-                Fault::Stop => gaps::Fault::Stop,
-                Fault::Term => gaps::Fault::Terminate,
-            };
-            let cluster = layout.apply(at.options(dir, Vec::new()));
-            block_on(gaps::run(gaps::Settings {
-                cluster,
-                fault,
-                count,
-                rate,
-                median_max,
-                longest_max,
-                full_load,
-                receive_max,
-            }))
+        Command::Gaps(arguments) => block_on(gaps::run(gaps_settings(arguments))),
+        Command::Soak(arguments) => {
+            let settings = soak_settings(arguments)?;
+            runtime()?.block_on(async { soak::run(settings, signal()?).await })
         }
         Command::Demo(demo) => {
             // Keep the default ports and timers, so that the demo shows default behavior.
@@ -155,6 +141,7 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
     settings.extend(test.workload.settings.iter().map(ToString::to_string));
     let mut cluster = test.layout.apply(test.at.options(dir, settings));
     cluster.sandbox = test.sandbox;
+    cluster.clocks = faults.contains(&Class::Clock);
     // Avoid port conflicts with other clusters on this machine.
     cluster.port_base.get_or_insert_with(|| "auto".into());
     cluster.timers.get_or_insert_with(|| "test".into());
@@ -220,17 +207,82 @@ fn script_settings(script: Script) -> Result<script::Settings, String> {
     Ok(script::Settings { name: script.name, text, cluster, out, seed, command, keep_data: script.keep_data })
 }
 
+fn gaps_settings(arguments: Gaps) -> gaps::Settings {
+    let Gaps { at, layout, fault, victim, count, rate, median_max, longest_max, full_load, receive_max, dir } =
+        arguments;
+    let fault = match fault {
+        Fault::Kill => gaps::Fault::Kill,
+        Fault::Stop => gaps::Fault::Stop,
+        Fault::Term => gaps::Fault::Terminate,
+    };
+    let victims = if layout.pair { or_all(&victim) } else { vec![gaps::Victim::Master] };
+    let cluster = layout.apply(at.options(dir, Vec::new()));
+    gaps::Settings { cluster, fault, victims, count, rate, median_max, longest_max, full_load, receive_max }
+}
+
+fn soak_settings(arguments: Soak) -> anyhow::Result<soak::Settings> {
+    let Soak {
+        bin,
+        script,
+        hours,
+        show: _,
+        jobs,
+        workload,
+        layout,
+        time_limit,
+        rate,
+        interval,
+        timers,
+        seed,
+        out,
+    } = arguments;
+    Ok(soak::Settings {
+        script,
+        bin: std::path::absolute(bin)?,
+        timers,
+        workloads: or_all(&workload).iter().map(|workload| workload.name.to_owned()).collect(),
+        layouts: or_all(&layout),
+        goal: hours,
+        jobs: jobs.into(),
+        time_limit,
+        rate,
+        interval,
+        seed: seed.unwrap_or_else(|| u64::from(mq_runtime::random::u64() as u32)),
+        out: std::path::absolute(out)?,
+    })
+}
+
+/// Returns the chosen values once each, or all values if none was chosen.
+fn or_all<T: ValueEnum>(chosen: &[T]) -> Vec<T> {
+    let is_chosen =
+        |value: &&T| chosen.iter().any(|other| other.to_possible_value() == value.to_possible_value());
+    T::value_variants().iter().filter(|value| chosen.is_empty() || is_chosen(value)).cloned().collect()
+}
+
+fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()
+}
+
+/// Starts listening for SIGINT and SIGTERM. The future names the first that arrives.
+fn signal() -> anyhow::Result<impl Future<Output = &'static str>> {
+    let listen = |kind| tokio::signal::unix::signal(kind).context("cannot listen for signals");
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => "interrupted",
+            _ = terminate.recv() => "terminated",
+        }
+    })
+}
+
 /// Runs `work` until it completes or a signal arrives. Dropping it drops the cluster, which kills the
 /// servers.
 fn block_on(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    runtime.block_on(async {
-        let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())
-            .context("cannot listen for SIGTERM")?;
+    runtime()?.block_on(async {
+        let signal = signal()?;
         tokio::select! {
             done = work => done,
-            _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),
-            _ = terminate.recv() => anyhow::bail!("terminated"),
+            reason = signal => anyhow::bail!(reason),
         }
     })
 }

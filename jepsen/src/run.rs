@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use parking_lot::Mutex;
 use rand::Rng;
 use tokio::task::JoinSet;
 
@@ -18,8 +17,8 @@ use crate::cluster::{Cluster, Observer, Options};
 use crate::generator::stream;
 use crate::history::record::{Header, Payload, Role, SCHEMA};
 use crate::history::{History, Recorder};
+use crate::nemesis::Nemesis;
 use crate::nemesis::schedule::Class;
-use crate::nemesis::{Coverage, Nemesis};
 use crate::rpc::admin;
 use crate::verdict;
 pub use crate::workload::Workload;
@@ -94,7 +93,7 @@ fn header(settings: &Settings, run: &str, cluster: &Cluster) -> Header {
         seed: settings.seed,
         workload: workload.name.into(),
         faults: settings.faults.iter().map(|class| class.name().to_owned()).collect(),
-        topology: format!("ns{}-b{}", cluster.names.len(), cluster.brokers.len()),
+        topology: cluster.topology().into(),
         broker_groups: settings.cluster.broker_groups(),
         groups: workload.groups.iter().map(ToString::to_string).collect(),
         scanners: scanners.map(|(node, _)| node.clone()).collect(),
@@ -148,16 +147,8 @@ impl Phases<'_> {
 
     async fn phases(&self, driver: &mut dyn Driver) -> anyhow::Result<()> {
         let context = self.context;
-        let Context { settings, cluster, observer, recorder, .. } = context;
-        let nemesis = Nemesis {
-            cluster: Arc::clone(cluster),
-            observer: Arc::clone(observer),
-            recorder: recorder.clone(),
-            classes: settings.faults.clone(),
-            seed: settings.seed,
-            interval: settings.interval,
-            coverage: Mutex::new(Coverage::new(&cluster.broker_groups)),
-        };
+        let Context { settings, observer, .. } = context;
+        let nemesis = Nemesis::new(context);
         context.phase("main");
         let until = Instant::now() + settings.time_limit;
         driver.start(context);
@@ -236,7 +227,7 @@ pub async fn watch(observer: Arc<Observer>, recorder: Recorder, stop: Arc<Atomic
     let mut known = std::collections::BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
         let mut seen = Vec::new();
-        for view in observer.brokers().await {
+        for view in observer.voters().await {
             let group = view.group.group.clone();
             seen.push(status_of(&view, &group));
         }

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::deliveries;
-use crate::history::record::{Payload, Record, Send};
+use crate::history::record::{Fault, Payload, Record, Send};
 use crate::history::{History, Operation, Outcome, queues};
 
 /// A broker group that commits nothing under load for this long may lack a quorum.
@@ -111,16 +111,29 @@ fn faulted(records: &[Record], nodes: &[String], (from, to): (u64, u64)) -> bool
     let mut active = BTreeSet::new();
     for record in records.iter().take_while(|record| record.t <= to) {
         if let Payload::Fault(fault) = &record.op
-            && (fault.node == "all" || nodes.contains(&fault.node))
+            && nodes.iter().any(|node| hits(fault, node))
         {
             match fault.step.as_str() {
                 _ if record.t >= from => return true,
-                "start" | "probe" => active.insert(&fault.node),
-                _ => active.remove(&fault.node),
+                "start" => active.insert(&fault.node),
+                "stop" | "skip" => active.remove(&fault.node),
+                _ => continue,
             };
         }
     }
     !active.is_empty()
+}
+
+/// Returns whether a fault affects a broker.
+fn hits(fault: &Fault, broker: &str) -> bool {
+    match fault.class.as_str() {
+        _ if fault.node == "all" => true,
+        // Every machine has one end of a slow link.
+        "delay" => true,
+        // These hit a whole machine, also when they are aimed at its name server.
+        "cut" | "power" | "torn" | "combined" => fault.node.get(1..) == broker.get(1..),
+        _ => fault.node == broker,
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Checkers: pure functions from a history to anomalies, without clocks, randomness or I/O.
 
 pub mod availability;
+pub mod clock;
 mod consumers;
 pub mod copies;
 pub mod coverage;

@@ -3,7 +3,7 @@
 //! | anomaly | guarantee |
 //! |---|---|
 //! | `two-leaders` | a term of a group has at most one leader |
-//! | `term-falls` | a node's term never decreases, even across restarts |
+//! | `term-falls` | a node's term never decreases, even across restarts, unless it is wiped |
 //! | `applied-ahead` | a node never applies uncommitted entries |
 //! | `divergence` | all members have equal digests after faults are healed |
 //! | `recovery` | after faults are healed, the cluster becomes healthy and routes name every leader in time |
@@ -52,6 +52,10 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
             Payload::Phase(phase) if phase.name.starts_with("failed") => {
                 anomalies.push(Anomaly::new("recovery", phase.name.clone(), [record.i]));
             }
+            Payload::Fault(fault) if fault.step == "wipe" => {
+                terms.retain(|(_, node), _| *node != fault.node);
+                ahead.retain(|(_, node), _| *node != fault.node);
+            }
             Payload::Fault(fault) if fault.step == "crash" => {
                 let text = format!("{} exited unexpectedly: {}", fault.node, fault.detail);
                 anomalies.push(Anomaly::new("crash", text, [record.i]));
@@ -97,6 +101,15 @@ mod tests {
     #[test]
     fn a_falling_term_is_found() {
         assert_eq!(found([status("b1", 3, false), status("b1", 2, false)]), ["term-falls"]);
+    }
+
+    #[test]
+    fn only_the_wiped_node_may_forget_its_term() {
+        for (wiped, expected) in [("b1", &[][..]), ("b2", &["term-falls"])] {
+            let mut builder = HistoryBuilder::new(&["g"]);
+            builder.record_event(Role::Monitor, status("b1", 3, false)).fault(wiped, "wipe");
+            assert_eq!(names(builder.record_event(Role::Monitor, status("b1", 2, false))), expected);
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! | anomaly | guarantee |
 //! |---|---|
-//! | `early` | a delayed message is not visible before its due time |
+//! | `early` | a delayed message is not visible before its due time, by real time or a majority of clocks |
 //! | `late` | without faults, it is visible within one second of its due time |
 //! | `lost` | acknowledged messages that were not recalled, and committed ones, end up on every node |
 //! | `resurrected` | a recalled message is never visible |
@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::clock::Skews;
 use super::{Anomaly, log};
 use crate::history::record::{Payload, Record};
 use crate::history::{History, Operation, Outcome};
@@ -75,18 +76,18 @@ fn group_by_message<'a>(
 pub fn check(history: &History, operations: &[Operation]) -> Vec<Anomaly> {
     let mut anomalies = log::check(operations);
     let scans = log::complete_scans(operations);
-    let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
+    let skews = Skews::from_history(history);
     for (mid, message) in group_by_message(history, operations) {
         let Some(send) = message.send else { continue };
         anomalies.extend(match message.due_ms {
-            Some(due_ms) => check_delayed((mid, send, due_ms), &message, wall),
+            Some(due_ms) => check_delayed((mid, send, due_ms), &message, &skews),
             None => check_transaction((mid, send), &message, &history.records),
         });
         anomalies.extend(lost((mid, send), &message, &scans));
         if let (Some(due_ms), Some(seen)) = (message.due_ms, message.seen)
             && history.header.faults.is_empty()
         {
-            let reported = send.end.map_or(due_ms, |end| (wall + end) / 1_000_000).max(due_ms);
+            let reported = send.end.map_or(due_ms, |end| skews.real_ms(end)).max(due_ms);
             if seen.2 > reported + LATE_MS_MAX {
                 let text = format!("{mid} became visible {} ms late", seen.2 - reported);
                 anomalies.push(Anomaly::new("late", text, [send.invoked, seen.1]));
@@ -99,12 +100,12 @@ pub fn check(history: &History, operations: &[Operation]) -> Vec<Anomaly> {
 fn check_delayed(
     (mid, send, due_ms): (&str, &Operation, u64),
     message: &MessageHistory<'_>,
-    wall: u64,
+    skews: &Skews,
 ) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     let Some((end, record, store_time)) = message.seen else { return anomalies };
-    // Check against both the broker's clock and the reader's.
-    let read_ms = end.saturating_add(wall) / 1_000_000;
+    // Check against both the broker's clock and the reader's, which a majority may have outrun.
+    let read_ms = skews.latest_due_ms(end);
     if store_time < due_ms || read_ms < due_ms {
         let text = format!("{mid} is due at {due_ms}, but was stored at {store_time} and read by {read_ms}");
         anomalies.push(Anomaly::new("early", text, [send.invoked, record]));
@@ -167,12 +168,13 @@ fn fault_nearby(records: &[Record], (from, to): (u64, u64)) -> bool {
         if let Payload::Fault(fault) = &record.op {
             let key = (fault.class.as_str(), fault.node.as_str());
             match fault.step.as_str() {
-                "start" | "probe" => {
+                "start" => {
                     active.insert(key);
                 }
-                _ => {
+                "stop" | "skip" => {
                     active.remove(&key);
                 }
+                _ => {}
             }
             if record.t + IN_FLIGHT_NS >= from {
                 return true;
@@ -232,20 +234,22 @@ pub fn missing(history: &History, operations: &[Operation], transactions: bool) 
 /// Returns statistics for the summary.
 pub fn notes(history: &History, operations: &[Operation]) -> Vec<String> {
     let messages = group_by_message(history, operations);
-    let wall = history.records.first().map_or(0, |record| record.w.saturating_sub(record.t));
+    let skews = Skews::from_history(history);
     let visible = messages.values().filter(|message| message.seen.is_some()).count();
     let mut late: Vec<u64> = messages
         .values()
         .filter_map(|message| {
             let (due, send) = (message.due_ms?, message.send?);
-            let reported = send.end.map_or(due, |end| (wall + end) / 1_000_000).max(due);
+            let reported = send.end.map_or(due, |end| skews.real_ms(end)).max(due);
             Some(message.seen?.2.saturating_sub(reported))
         })
         .collect();
     late.sort_unstable();
     let mut notes =
         vec![format!("messages sent as pending: {}, of these visible: {visible}", messages.len())];
-    if let (Some(median), Some(max)) = (late.get(late.len() / 2), late.last()) {
+    // Store times say nothing about lateness once a leader's clock has been ahead.
+    let clocks_agree = history.header.faults.iter().all(|class| class != "clock");
+    if let (Some(median), Some(max), true) = (late.get(late.len() / 2), late.last(), clocks_agree) {
         let over = late.iter().filter(|late| **late > LATE_MS_MAX).count();
         notes.push(format!("visible after due time: median {median} ms, max {max} ms; {over} over a second"));
     }

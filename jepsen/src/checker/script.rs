@@ -1,4 +1,4 @@
-//! Reports a script's failed assertions and the steps that it could not run.
+//! Reports the failed assertions of a script or the nemesis, and the steps that a script could not run.
 //!
 //! | anomaly | guarantee |
 //! |---|---|
@@ -12,6 +12,7 @@
 //! | `memory` | under overload, a broker stays near its memory budget |
 //! | `leader` | overload does not change the leader |
 //! | `untyped` | under overload, nearly all failed sends are definite rejections |
+//! | `membership` | a membership change completes, and all nodes then list the requested members |
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ use super::Anomaly;
 use crate::history::History;
 use crate::history::record::{Payload, Record};
 
-const NAMES: [&str; 11] = [
+const NAMES: [&str; 12] = [
     "elected",
     "served-cut-off",
     "hang",
@@ -31,6 +32,7 @@ const NAMES: [&str; 11] = [
     "memory",
     "leader",
     "untyped",
+    "membership",
 ];
 
 fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, ensure};
 use rand_chacha::ChaCha8Rng;
 
+use crate::sys::clock::Clocks;
 use crate::sys::disk::{Disk, lost_bytes, lost_bytes_under};
 use crate::sys::sandbox::RUN;
 use crate::sys::switch::Switch;
@@ -21,8 +22,8 @@ pub const SITES: u8 = 4;
 const LOG_DIR: &str = "commitlog";
 /// Default disk size.
 const DISK_MIB: u64 = 512;
-/// Wrapper script that runs a program in the network namespace of a node's site.
-const ENTER: &str = "#!/bin/sh\nsite=${1#?}\nshift\nexec nsenter --net=/run/netns/site$site -- \"$@\"\n";
+/// Start of the wrapper script that runs a program in the network namespace of a node's site.
+const ENTER: &str = "#!/bin/sh\nnode=$1\nshift\nexec nsenter --net=/run/netns/site${node#?} --";
 
 /// The effect of a power cut on one disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,21 +45,30 @@ impl std::fmt::Display for PowerCut {
     }
 }
 
-/// Network and disks.
+/// Network, clocks and disks.
 #[derive(Debug)]
 pub struct Machines {
     switch: Switch,
+    clocks: Option<Clocks>,
     disks: Mutex<BTreeMap<String, Arc<Disk>>>,
 }
 
 impl Machines {
-    /// Creates the network. Disks are added separately.
-    pub fn create() -> anyhow::Result<Self> {
+    /// Creates the network. With `clocks`, each node gets a wall clock of its own. Disks are added separately.
+    pub fn create(clocks: bool) -> anyhow::Result<Self> {
+        let clocks = clocks.then(Clocks::create).transpose()?;
+        let mut wrapper = ENTER.to_owned();
+        if let Some(clocks) = &clocks {
+            wrapper += &format!(" env {}", clocks.environment("$node").join(" "));
+            for node in (1..=SITES).flat_map(|site| [format!("n{site}"), format!("b{site}")]) {
+                clocks.set(&node, 0)?;
+            }
+        }
         let mut script = OpenOptions::new();
         let mut script = script.write(true).create_new(true).mode(0o755).open(Self::enter())?;
-        script.write_all(ENTER.as_bytes())?;
+        writeln!(script, "{wrapper} \"$@\"")?;
         std::fs::create_dir_all(Path::new(RUN).join("images"))?;
-        Ok(Self { switch: Switch::create(SITES)?, disks: Mutex::default() })
+        Ok(Self { switch: Switch::create(SITES)?, clocks, disks: Mutex::default() })
     }
 
     /// Returns the path of the wrapper that starts a node at its site.
@@ -77,6 +87,11 @@ impl Machines {
     /// Returns the network.
     pub fn switch(&self) -> &Switch {
         &self.switch
+    }
+
+    /// Returns the nodes' clocks.
+    pub fn clocks(&self) -> anyhow::Result<&Clocks> {
+        self.clocks.as_ref().context("the nodes were started without clocks of their own")
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Disk>>> {

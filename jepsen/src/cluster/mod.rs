@@ -4,6 +4,7 @@
 pub mod machines;
 pub mod observer;
 pub mod process;
+pub mod wall_clock;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,6 +44,10 @@ pub struct Options {
     pub groups: u8,
     /// Whether nodes are known by host names: `node1.test` and so on in a sandbox, otherwise `localhost`.
     pub host_names: bool,
+    /// Whether each broker group is a pair: two brokers, and a witness in the last name server.
+    pub pair: bool,
+    /// Whether each node has a wall clock of its own, in a sandbox.
+    pub clocks: bool,
 }
 
 impl Options {
@@ -74,6 +79,8 @@ pub struct Cluster {
     pub brokers: Vec<(String, String)>,
     /// Name servers and their API addresses.
     pub names: Vec<(String, String)>,
+    /// In a pair, the name server that hosts the witness of every broker group, and its API address.
+    pub witness: Option<(String, String)>,
     /// Names of the broker groups, sorted.
     pub broker_groups: Vec<String>,
     machines: Option<Machines>,
@@ -82,7 +89,7 @@ pub struct Cluster {
     stopped: bool,
 }
 
-/// The nodes that `deploy/cluster.sh` creates.
+/// The nodes that `deploy/cluster.sh` creates. A pair lacks the last.
 const NODES: [&str; 6] = ["n1", "n2", "n3", "b1", "b2", "b3"];
 /// First port in a sandbox, where all ports are free.
 const SANDBOX_PORTS: &str = "20000";
@@ -96,6 +103,7 @@ impl Cluster {
     pub async fn up(options: &Options) -> anyhow::Result<Self> {
         let mut cluster = Self::from_options(options);
         let mut arguments = vec![if options.sandbox { "prepare" } else { "up" }.to_owned()];
+        arguments.extend(options.pair.then(|| "--pair".to_owned()));
         let mut option = |name: &str, value: Option<String>| {
             arguments.extend(value.into_iter().flat_map(|value| [name.to_owned(), value]));
         };
@@ -111,14 +119,14 @@ impl Cluster {
             option("--port-base", Some(SANDBOX_PORTS.into()));
             option("--network", Some(NETWORK.into()));
             option("--enter", Some(Machines::enter().display().to_string()));
-            let machines = Machines::create()?;
+            let machines = Machines::create(options.clocks)?;
             if options.host_names {
                 machines.switch().name_sites()?;
             }
             cluster.script(&arguments).await?;
-            for node in NODES {
+            for node in NODES.into_iter().take(NODES.len() - usize::from(options.pair)) {
                 let mib = options.disks_mib.get(node).copied();
-                machines.add_disk(node, &cluster.dir.join(node).join("data"), mib)?;
+                machines.add_disk(node, &cluster.data(node), mib)?;
             }
             cluster.machines = Some(machines);
             cluster.script(&["up".to_owned()]).await?;
@@ -131,6 +139,7 @@ impl Cluster {
         cluster.brokers = nodes('b', value(&text, "BROKERS")?);
         cluster.bin = value(&text, "BIN")?.into();
         cluster.names = nodes('n', value(&text, "NAMES")?);
+        cluster.witness = cluster.names.last().filter(|_| options.pair).cloned();
         Ok(cluster)
     }
 
@@ -141,6 +150,7 @@ impl Cluster {
             clients: Vec::new(),
             brokers: Vec::new(),
             names: Vec::new(),
+            witness: None,
             broker_groups: options.broker_groups(),
             machines: None,
             bin: PathBuf::new(),
@@ -171,6 +181,44 @@ impl Cluster {
     /// Returns all node names, name servers first.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.names.iter().chain(&self.brokers).map(|(node, _)| node.as_str())
+    }
+
+    /// Returns the name of the layout in a history.
+    pub fn topology(&self) -> &'static str {
+        if self.witness.is_some() { crate::checker::clock::PAIR } else { "ns3-b3" }
+    }
+
+    /// Returns the members of each broker group, in the order of their machines: the brokers and any witness.
+    pub fn voters(&self) -> Vec<&str> {
+        self.brokers.iter().chain(&self.witness).map(|(node, _)| node.as_str()).collect()
+    }
+
+    /// Returns the names of all Raft groups, the name servers' last.
+    pub fn groups(&self) -> impl Iterator<Item = &str> {
+        self.broker_groups.iter().map(String::as_str).chain([observer::NAME_GROUP])
+    }
+
+    /// Returns the members of a Raft group, in the order of their machines.
+    pub fn members(&self, group: &str) -> Vec<&str> {
+        if group != observer::NAME_GROUP {
+            return self.voters();
+        }
+        self.names.iter().map(|(node, _)| node.as_str()).collect()
+    }
+
+    /// Returns whether `node` hosts the witnesses.
+    pub fn is_witness(&self, node: &str) -> bool {
+        self.witness.as_ref().is_some_and(|(witness, _)| witness == node)
+    }
+
+    /// Returns the nodes on the same machine as `node`, including it.
+    pub fn machine(&self, node: &str) -> Vec<&str> {
+        self.nodes().filter(|other| other.get(1..) == node.get(1..)).collect()
+    }
+
+    /// Returns the directory of a node's data.
+    pub fn data(&self, node: &str) -> PathBuf {
+        self.dir.join(node).join("data")
     }
 
     /// Returns the process recorded when the node started.
@@ -272,13 +320,28 @@ impl Cluster {
 
     /// Starts a new broker on its own machine, without adding it to the group. Returns its addresses.
     pub async fn start_joining(&self, node: &str) -> anyhow::Result<Joining> {
-        self.machines()?.add_disk(node, &self.dir.join(node).join("data"), None)?;
+        self.machines()?.add_disk(node, &self.data(node), None)?;
         self.script(&["add-node".into(), node.into(), "--wait".into(), "0".into()]).await?;
         let site = Machines::site(node)?;
         // deploy/cluster.sh assigns 20 ports to each node.
         let first = SANDBOX_PORTS.parse::<u16>().context("a number")? + 20 * (u16::from(site) - 1);
         let address = |port| format!("{NETWORK}.{site}:{}", first + port);
         Ok(Joining { client: address(0), api: address(2), raft: address(3) })
+    }
+
+    /// Deletes all data of a stopped node.
+    pub fn wipe(&self, node: &str) -> anyhow::Result<()> {
+        match &self.machines {
+            Some(machines) => machines.disk(node)?.wipe(),
+            None => std::fs::remove_dir_all(self.data(node)).with_context(|| format!("cannot wipe {node}")),
+        }
+    }
+
+    /// Starts a wiped node so that it waits to be added to its groups.
+    pub async fn start_wiped(&self, node: &str) -> anyhow::Result<()> {
+        let settings = self.dir.join(node).join("config.toml").display().to_string();
+        crate::sys::tool("sed", &["-i", "s/^join = false$/join = true/", &settings])?;
+        self.start(node).await
     }
 
     /// Re-adds a member that lost its data directory, under the same name.

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use futures::future::join_all;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
+use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{
-    GetNameStatusRequest, GetStatusRequest, GetTopicRouteRequest, GroupStatus, MarkDigestRequest,
-    ReadDigestRequest, ReadDigestResponse,
+    GetNameStatusRequest, GetStatusRequest, GetTopicRouteRequest, GroupStatus, ListMembersRequest,
+    MarkDigestRequest, ReadDigestRequest, ReadDigestResponse,
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -44,6 +45,7 @@ impl NodeView {
 pub struct Observer {
     brokers: Vec<(String, String)>,
     names: Vec<(String, String)>,
+    witness: Option<(String, String)>,
     broker_groups: Vec<String>,
     channels: Mutex<BTreeMap<String, Channel>>,
 }
@@ -55,6 +57,7 @@ impl Observer {
         Self {
             brokers,
             names,
+            witness: cluster.witness.clone(),
             broker_groups: cluster.broker_groups.clone(),
             channels: Mutex::new(BTreeMap::new()),
         }
@@ -83,13 +86,24 @@ impl Observer {
         Ok(channel)
     }
 
-    /// Returns a broker's view of its groups, or `None` if it does not respond.
+    /// Returns a broker's or witness's view of its broker groups, or `None` if it does not respond.
     pub async fn broker(&self, node: &str) -> Option<Vec<NodeView>> {
+        if let Some(witness) = self.witness.as_ref().filter(|(name, _)| name == node) {
+            let views = self.broker_groups.iter().map(|group| self.witness_view(witness, group));
+            return join_all(views).await.into_iter().collect();
+        }
         let (node, address) = self.brokers.iter().find(|(name, _)| name == node)?;
         let mut client = BrokerAdminClient::new(self.channel(address).ok()?);
         let request = client.get_status(GetStatusRequest::default());
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
         Some(response.groups.into_iter().map(|group| NodeView { node: node.clone(), group }).collect())
+    }
+
+    async fn witness_view(&self, (node, address): &(String, String), group: &str) -> Option<NodeView> {
+        let mut client = MemberAdminClient::new(self.channel(address).ok()?);
+        let request = client.list_members(ListMembersRequest { group: group.to_owned() });
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
+        response.group.map(|group| NodeView { node: node.clone(), group })
     }
 
     /// Returns a name server's view of its group, or `None` if it does not respond.
@@ -99,6 +113,15 @@ impl Observer {
         let request = client.get_name_status(GetNameStatusRequest {});
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?.ok()?.into_inner();
         response.group.map(|group| NodeView { node: node.clone(), group })
+    }
+
+    /// Returns a node's view of its first group, or `None` if it does not respond.
+    pub async fn view_of(&self, node: &str) -> Option<NodeView> {
+        if node.starts_with('n') {
+            self.name_server(node).await
+        } else {
+            self.broker(node).await?.into_iter().next()
+        }
     }
 
     /// Returns whether the node responds.
@@ -116,6 +139,23 @@ impl Observer {
         views.into_iter().flatten().flatten().collect()
     }
 
+    /// Like [`Self::brokers`], with the witness.
+    pub async fn voters(&self) -> Vec<NodeView> {
+        let views =
+            join_all(self.brokers.iter().chain(&self.witness).map(|(node, _)| self.broker(node))).await;
+        views.into_iter().flatten().flatten().collect()
+    }
+
+    fn voter_count(&self) -> usize {
+        self.brokers.len() + self.witness.iter().count()
+    }
+
+    /// Returns the views of all members of all groups that respond.
+    pub async fn all(&self) -> Vec<NodeView> {
+        let (voters, names) = tokio::join!(self.voters(), self.name_servers());
+        [voters, names].concat()
+    }
+
     /// Returns the views of all name servers that respond.
     pub async fn name_servers(&self) -> Vec<NodeView> {
         let views = join_all(self.names.iter().map(|(node, _)| self.name_server(node))).await;
@@ -123,14 +163,30 @@ impl Observer {
     }
 
     /// Returns, for each broker group, the ready leader with the highest term, if a majority recognizes it.
+    /// A witness is never ready, because it leads only to hand over.
     pub async fn broker_leaders(&self) -> Vec<NodeView> {
-        let views = self.brokers().await;
+        let views = self.voters().await;
         let groups = self.broker_groups.iter();
-        groups.filter_map(|group| leader_of(&members_of(group, &views), self.brokers.len())).collect()
+        groups.filter_map(|group| leader_of(&members_of(group, &views), self.voter_count())).collect()
     }
 
-    /// Returns the leader of one broker group.
+    /// Waits for a leader of a broker group or of the name servers.
+    pub async fn wait_for_leader(&self, group: &str, limit: Duration) -> anyhow::Result<NodeView> {
+        let end = Instant::now() + limit;
+        loop {
+            if let Some(leader) = self.leader_of_group(group).await {
+                return Ok(leader);
+            }
+            ensure!(Instant::now() < end, "{group}: no ready leader within {} s", limit.as_secs());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Returns the leader of one broker group or of the name servers.
     pub async fn leader_of_group(&self, group: &str) -> Option<NodeView> {
+        if group == NAME_GROUP {
+            return self.name_leader().await;
+        }
         self.broker_leaders().await.into_iter().find(|leader| leader.group.group == group)
     }
 
@@ -149,10 +205,10 @@ impl Observer {
     pub async fn wait_until_healthy(&self, limit: Duration) -> anyhow::Result<()> {
         let end = Instant::now() + limit;
         loop {
-            let (brokers, names) = (self.brokers().await, self.name_servers().await);
+            let (brokers, names) = (self.voters().await, self.name_servers().await);
             let mut groups = self.broker_groups.iter();
             let problem = groups
-                .find_map(|group| health_problem(group, &members_of(group, &brokers), self.brokers.len()))
+                .find_map(|group| health_problem(group, &members_of(group, &brokers), self.voter_count()))
                 .or_else(|| health_problem("name group", &names, self.names.len()));
             let Some(problem) = problem else { return Ok(()) };
             if Instant::now() > end {
@@ -160,6 +216,49 @@ impl Observer {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    /// Waits until every member has applied what its group had committed when it first had a leader. Unlike
+    /// [`Self::wait_until_healthy`], this does not chase a commit index that rises under load.
+    pub async fn wait_until_caught_up(&self, limit: Duration) -> anyhow::Result<()> {
+        let end = Instant::now() + limit;
+        let groups = self.broker_groups.iter().map(|group| (group.as_str(), self.voter_count()));
+        for (group, members) in groups.chain([(NAME_GROUP, self.names.len())]) {
+            let committed = self.wait_for_leader(group, limit).await?.group.committed_index;
+            loop {
+                let views = members_of(group, &self.all().await);
+                if views.iter().filter(|view| view.group.applied_index >= committed).count() == members {
+                    break;
+                }
+                let state = |NodeView { node, group }: &NodeView| {
+                    format!("{node} {} at {} {}", group.state, group.applied_index, group.waiting_for)
+                };
+                let states = views.iter().map(state).collect::<Vec<_>>().join(", ");
+                ensure!(
+                    Instant::now() < end,
+                    "{group}: not all have applied {committed} within {limit:?}: {states}"
+                );
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the leader of each broker group has a response of every member to a new entry.
+    pub async fn wait_until_replicated(&self, limit: Duration) -> anyhow::Result<()> {
+        let end = Instant::now() + limit;
+        for group in &self.broker_groups {
+            let (_, index) = self.mark(group, end).await?;
+            loop {
+                let members = self.wait_for_leader(group, limit).await?.group.members;
+                let Some(behind) = members.iter().find(|member| member.matched_index < Some(index)) else {
+                    break;
+                };
+                ensure!(Instant::now() < end, "{group}: {} lacks entry {index} after {limit:?}", behind.node);
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until every name server routes `topic` to the leader of every broker group, at its address in

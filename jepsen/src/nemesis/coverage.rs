@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::schedule::{Class, ScheduledFault, Target};
 use crate::checker::coverage::{FAULTS_PER_CLASS, LEADER_CHANGES};
+use crate::cluster::observer::NAME_GROUP;
 
 /// What happened to the leaders of one broker group.
 #[derive(Debug, Default)]
@@ -21,18 +22,25 @@ impl Leaders {
 
 /// Counts effective faults and observed leader terms.
 #[derive(Debug)]
-pub struct Coverage {
+pub(super) struct Coverage {
     effective: BTreeMap<Class, u64>,
     broker_groups: BTreeMap<String, Leaders>,
     /// Whether any fault targeted a leader.
     leader_targeted: bool,
+    /// The name servers' leaders, if they must change too.
+    name_servers: Option<Leaders>,
 }
 
 impl Coverage {
-    /// Starts with no coverage of `broker_groups`.
-    pub fn new(broker_groups: &[String]) -> Self {
+    /// Starts with no coverage of `broker_groups`, nor of the name servers if they need any.
+    pub(super) fn new(broker_groups: &[String], name_servers: bool) -> Self {
         let broker_groups = broker_groups.iter().map(|name| (name.clone(), Leaders::default())).collect();
-        Self { effective: BTreeMap::new(), broker_groups, leader_targeted: false }
+        Self {
+            effective: BTreeMap::new(),
+            broker_groups,
+            leader_targeted: false,
+            name_servers: name_servers.then(Leaders::default),
+        }
     }
 
     /// Records a fault that took effect.
@@ -41,9 +49,13 @@ impl Coverage {
         self.leader_targeted |= planned.target == Target::Leader;
     }
 
-    /// Records a term in which a broker group had a leader.
-    pub(super) fn record_term(&mut self, broker_group: &str, term: u64) {
-        self.broker_groups.entry(broker_group.to_owned()).or_default().terms.insert(term);
+    /// Records a term in which a group had a leader.
+    pub(super) fn record_term(&mut self, group: &str, term: u64) {
+        let leaders =
+            if group == NAME_GROUP { self.name_servers.as_mut() } else { self.broker_groups.get_mut(group) };
+        if let Some(leaders) = leaders {
+            leaders.terms.insert(term);
+        }
     }
 
     /// Chooses the broker group whose leader gets the next fault. Groups take turns, and those without a
@@ -61,9 +73,15 @@ impl Coverage {
             && (changes.clone().sum::<usize>() < LEADER_CHANGES || changes.any(|count| count == 0))
     }
 
+    fn lacks_name_leader_changes(&self) -> bool {
+        self.name_servers.as_ref().is_some_and(|leaders| leaders.changes() < LEADER_CHANGES)
+    }
+
     /// Returns whether `planned` would add missing coverage.
     pub(super) fn needs(&self, planned: ScheduledFault) -> bool {
-        !self.has(planned.class) || (self.lacks_leader_changes() && planned.target == Target::Leader)
+        !self.has(planned.class)
+            || (self.lacks_leader_changes() && planned.target == Target::Leader)
+            || (self.lacks_name_leader_changes() && planned.target == Target::NameLeader)
     }
 
     fn has(&self, class: Class) -> bool {
@@ -72,7 +90,9 @@ impl Coverage {
 
     /// Returns whether each class took effect often enough and, if targeted, leaders changed often enough.
     pub(super) fn is_sufficient(&self, classes: &[Class]) -> bool {
-        classes.iter().all(|class| self.has(*class)) && !self.lacks_leader_changes()
+        classes.iter().all(|class| self.has(*class))
+            && !self.lacks_leader_changes()
+            && !self.lacks_name_leader_changes()
     }
 }
 
@@ -82,7 +102,7 @@ mod tests {
 
     #[test]
     fn every_broker_group_is_targeted_until_its_leader_has_changed() {
-        let mut coverage = Coverage::new(&["a".into(), "b".into(), "c".into()]);
+        let mut coverage = Coverage::new(&["a".into(), "b".into(), "c".into()], false);
         let mut chosen = Vec::new();
         for _ in 0..3 {
             chosen.extend(coverage.next_broker_group());
@@ -99,9 +119,21 @@ mod tests {
     }
 
     #[test]
+    fn the_name_servers_leader_is_targeted_until_it_has_changed_twice() {
+        let mut coverage = Coverage::new(&["a".into()], true);
+        let planned = ScheduledFault { class: Class::Kill, target: Target::NameLeader };
+        for term in 1..=3 {
+            assert!(coverage.needs(planned) && !coverage.is_sufficient(&[Class::Kill]));
+            coverage.record_effect(planned);
+            coverage.record_term(NAME_GROUP, term);
+        }
+        assert!(!coverage.needs(planned) && coverage.is_sufficient(&[Class::Kill]));
+    }
+
+    #[test]
     fn requires_two_faults_per_class_and_two_leader_changes() {
         let classes = [Class::Kill, Class::Partition];
-        let mut coverage = Coverage::new(&["a".into()]);
+        let mut coverage = Coverage::new(&["a".into()], false);
         for class in [Class::Kill, Class::Kill, Class::Partition] {
             coverage.record_effect(ScheduledFault { class, target: Target::Random });
         }

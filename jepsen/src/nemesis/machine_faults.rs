@@ -6,10 +6,9 @@ use anyhow::Context;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use super::Nemesis;
 use super::schedule::{Class, ScheduledFault, Target};
-use crate::cluster::{Machines, Signal};
-use crate::generator::stream;
+use super::{Nemesis, POWER_CUT};
+use crate::cluster::{Machines, PowerCut, Signal};
 use crate::sys::rot::{self, Part};
 use crate::sys::trace::{SyncFault, Trace};
 
@@ -24,6 +23,8 @@ const DISK_EXIT: i32 = 70;
 const LEFT_MIB: u64 = 24;
 /// A write that takes longer than this counts as blocked.
 const BLOCKED: Duration = Duration::from_millis(200);
+/// The files in which a bit may flip.
+pub(super) const PARTS: [Part; 4] = [Part::OldLog, Part::NewLog, Part::Vote, Part::Queue];
 
 impl Nemesis {
     /// Partitions one machine from the rest, which must be unaffected.
@@ -34,7 +35,8 @@ impl Nemesis {
         duration: Duration,
     ) -> anyhow::Result<()> {
         let (switch, site) = (self.cluster.machines()?.switch(), Machines::site(node)?);
-        let leads = self.observer.broker_leaders().await.iter().any(|leader| leader.node == node);
+        let leads = planned.target == Target::NameLeader
+            || self.observer.broker_leaders().await.iter().any(|leader| leader.node == node);
         let form = if leads { "leader in the minority" } else { "leader in the majority" };
         let dropped = switch.dropped()?;
         switch.isolate(site)?;
@@ -56,47 +58,53 @@ impl Nemesis {
         duration: Duration,
         random: &mut ChaCha8Rng,
     ) -> anyhow::Result<()> {
-        let brokers: Vec<&str> = match planned.target {
-            Target::All => self.cluster.brokers.iter().map(|(node, _)| node.as_str()).collect(),
-            _ => vec![node],
+        let (nodes, writers) = match planned.target {
+            Target::All => (self.cluster.nodes().collect(), self.cluster.voters()),
+            _ => (self.cluster.machine(node), vec![node]),
         };
-        let nodes: Vec<String> =
-            brokers.iter().flat_map(|broker| [broker.replacen('b', "n", 1), (*broker).to_owned()]).collect();
-        let names: Vec<&str> = nodes.iter().map(String::as_str).collect();
-        self.record_fault(planned, node, "start", None, "power cut");
-        let slow = self.slow_down(&brokers, random).await?;
-        let torn = (planned.class == Class::Torn).then_some(random);
-        let cuts = self.cluster.power_cut(&names, torn).await?;
-        drop(slow);
+        self.record_fault(planned, node, "start", None, POWER_CUT);
+        let cuts = self.power_off(&nodes, &writers, planned.class == Class::Torn, random).await?;
         tokio::time::sleep(duration / 2).await;
-        for node in &names {
-            self.cluster.start(node).await?;
-        }
-        let mut responsive = true;
-        for node in &names {
-            responsive &= self.wait_until_responsive(node, RESTART_TIMEOUT).await;
-        }
+        let responsive = self.restart(&nodes).await?;
         let took_effect = match planned.class {
             Class::Torn => cuts.iter().any(|cut| cut.restored > 0),
             _ => cuts.iter().any(|cut| cut.lost > 0),
         };
-        let texts: Vec<_> = cuts.iter().map(ToString::to_string).collect();
-        let detail = format!("{}; all responsive: {responsive}", texts.join("; "));
+        let detail = format!("{}; all responsive: {responsive}", describe_power_cut(&cuts));
         self.record_fault(planned, node, "probe", Some(took_effect && responsive), &detail);
         self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
 
-    /// With probability 0.5, delays syncs before the power cut so that there is more unsynced data to lose.
-    async fn slow_down(&self, brokers: &[&str], random: &mut ChaCha8Rng) -> anyhow::Result<Vec<Trace>> {
+    /// Cuts power to `nodes`. With probability 0.5, first delays the syncs of `writers` so that there is more
+    /// unsynced data to lose.
+    pub(super) async fn power_off(
+        &self,
+        nodes: &[&str],
+        writers: &[&str],
+        torn: bool,
+        random: &mut ChaCha8Rng,
+    ) -> anyhow::Result<Vec<PowerCut>> {
         let mut traces = Vec::new();
         if random.random_bool(0.5) {
-            for process in brokers.iter().filter_map(|broker| self.cluster.process(broker)) {
+            for process in writers.iter().filter_map(|node| self.cluster.process(node)) {
                 traces.push(Trace::attach(process.pid, SyncFault::Late).await?);
             }
             tokio::time::sleep(Duration::from_millis(random.random_range(150..400))).await;
         }
-        Ok(traces)
+        self.cluster.power_cut(nodes, torn.then_some(random)).await
+    }
+
+    /// Starts stopped nodes. Returns whether all of them respond.
+    pub(super) async fn restart(&self, nodes: &[&str]) -> anyhow::Result<bool> {
+        for node in nodes {
+            self.cluster.start(node).await?;
+        }
+        let mut responsive = true;
+        for node in nodes {
+            responsive &= self.wait_until_responsive(node, RESTART_TIMEOUT).await;
+        }
+        Ok(responsive)
     }
 
     /// Fills a broker's disk.
@@ -195,33 +203,42 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Flips a bit in a file of a stopped broker. A run always picks the same broker, since only a minority
-    /// may be corrupt.
+    /// Stops a member of `group`, flips a bit in one of its files and restarts it.
     pub(super) async fn corrupt_file(
         &self,
         planned: ScheduledFault,
+        group: &str,
         random: &mut ChaCha8Rng,
     ) -> anyhow::Result<()> {
-        let chosen = stream(self.seed, "damaged").random_range(0..self.cluster.brokers.len());
-        let (node, _) = &self.cluster.brokers[chosen];
-        const PARTS: [Part; 4] = [Part::OldLog, Part::NewLog, Part::Vote, Part::Queue];
-        let part = PARTS[random.random_range(0..PARTS.len())];
+        let (node, part) = (self.expendable(group), PARTS[random.random_range(0..PARTS.len())]);
         self.cluster.kill(node).await?;
-        let groups = &self.cluster.broker_groups;
-        let group = &groups[random.random_range(0..groups.len())];
-        let group = self.cluster.machines()?.disk(node)?.dir().join(group);
-        let location = rot::flip(&group, part, random).with_context(|| format!("{part:?} of {node}"))?;
+        let location = self.flip_bit(node, group, part, random)?;
         self.record_fault(planned, node, "start", None, &location);
-        self.cluster.start(node).await?;
-        let responsive = self.wait_until_responsive(node, RESTART_TIMEOUT).await;
-        self.record_fault(
-            planned,
-            node,
-            "probe",
-            Some(responsive),
-            &format!("{location}; responsive: {responsive}"),
-        );
+        let responsive = self.restart(&[node]).await?;
+        let detail = format!("{location}; responsive: {responsive}");
+        self.record_fault(planned, node, "probe", Some(responsive), &detail);
         self.record_fault(planned, node, "stop", None, "");
         Ok(())
     }
+
+    /// Flips a bit of a stopped member and returns its location. Falls back to the log and then the vote: a
+    /// name server or witness has no queues, and a log is empty after a snapshot.
+    pub(super) fn flip_bit(
+        &self,
+        node: &str,
+        group: &str,
+        part: Part,
+        random: &mut ChaCha8Rng,
+    ) -> anyhow::Result<String> {
+        let dir = self.cluster.data(node).join(group);
+        rot::flip(&dir, part, random)
+            .or_else(|_| rot::flip(&dir, Part::OldLog, random))
+            .or_else(|_| rot::flip(&dir, Part::Vote, random))
+            .with_context(|| format!("{part:?} of {node}"))
+    }
+}
+
+pub(super) fn describe_power_cut(cuts: &[PowerCut]) -> String {
+    let texts: Vec<_> = cuts.iter().map(ToString::to_string).collect();
+    format!("{POWER_CUT}: {}", texts.join("; "))
 }

@@ -1,24 +1,38 @@
-//! The nemesis: injects process, network and disk faults one at a time, in a seeded order. Each fault is
-//! started, probed to confirm that it took effect, and stopped.
+//! The nemesis: injects process, network, clock, disk and membership faults one at a time, in a seeded order.
+//! Each fault is started, probed to confirm that it took effect, and stopped.
 
+mod clock;
+mod combined;
 mod coverage;
+mod delay;
 mod machine_faults;
+mod member;
 pub mod schedule;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::Rng;
+use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
+use crate::cluster::observer::NAME_GROUP;
 use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::{pause, stream};
 use crate::history::Recorder;
-use crate::history::record::{Fault, Payload, Role};
-pub use coverage::Coverage;
+use crate::history::record::{Fault, Payload, Phase, Role};
+use crate::workload::driver::Context;
+use coverage::Coverage;
 use schedule::{Class, ScheduledFault, Target};
+
+/// Start of the detail of every probe of a power cut.
+pub const POWER_CUT: &str = "power cut";
+
+/// Time for the cluster to recover from one fault, or to carry out one membership change.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time for a process to stop after SIGSTOP.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -29,23 +43,56 @@ const MAX_EXTENSION: Duration = Duration::from_secs(300);
 /// Injects faults one at a time, healing each before the next.
 #[derive(Debug)]
 pub struct Nemesis {
-    /// The cluster.
-    pub cluster: Arc<Cluster>,
-    /// Finds leaders and probes nodes.
-    pub observer: Arc<Observer>,
-    /// History recorder.
-    pub recorder: Recorder,
+    cluster: Arc<Cluster>,
+    observer: Arc<Observer>,
+    recorder: Recorder,
     /// Enabled fault classes.
     pub classes: Vec<Class>,
-    /// Seed of the schedule.
-    pub seed: u64,
+    seed: u64,
     /// Mean pause between two faults.
-    pub interval: Duration,
-    /// Coverage so far.
-    pub coverage: Mutex<Coverage>,
+    interval: Duration,
+    /// Whether the workload tests the name servers, so that their leader matters most.
+    name_servers: bool,
+    /// Start of the last third of the main phase.
+    late: Instant,
+    coverage: Mutex<Coverage>,
+    /// Number of faults so far of the classes whose variants take turns.
+    turns: Mutex<BTreeMap<Class, usize>>,
+    member_ids: Mutex<member::Ids>,
+    /// Set when the cluster did not recover. Further faults could then damage a majority.
+    given_up: AtomicBool,
+}
+
+/// A resolved target.
+struct Aim {
+    /// The Raft group that the fault is meant for.
+    group: String,
+    /// A member of it, or `all`.
+    node: String,
 }
 
 impl Nemesis {
+    /// Creates the nemesis of a run whose main phase is about to begin.
+    pub fn new(context: &Context) -> Self {
+        let Context { settings, cluster, observer, recorder, .. } = context;
+        let name_servers = settings.workload.targets_name_servers;
+        let deposes = settings.faults.iter().any(|class| class.targets().contains(&Target::NameLeader));
+        Self {
+            cluster: Arc::clone(cluster),
+            observer: Arc::clone(observer),
+            recorder: recorder.clone(),
+            classes: settings.faults.clone(),
+            seed: settings.seed,
+            interval: settings.interval,
+            name_servers,
+            late: Instant::now() + settings.time_limit * 2 / 3,
+            coverage: Mutex::new(Coverage::new(&cluster.broker_groups, name_servers && deposes)),
+            turns: Mutex::default(),
+            member_ids: Mutex::default(),
+            given_up: AtomicBool::new(false),
+        }
+    }
+
     /// Injects faults until `stop` is set or `until` passes, running longer if coverage is still
     /// insufficient. An error is a harness failure, such as a node that does not restart.
     pub async fn run(&self, stop: &AtomicBool, until: Instant) -> anyhow::Result<()> {
@@ -61,9 +108,13 @@ impl Nemesis {
                 return Ok(());
             }
             tokio::time::sleep(wait).await;
+            if self.is_broken() {
+                return Ok(());
+            }
             self.observe_leaders().await;
             if plan.is_empty() {
-                plan = schedule::round(&self.classes, self.cluster.broker_groups.len(), &mut random);
+                let groups = self.cluster.broker_groups.len();
+                plan = schedule::round(&self.classes, groups, self.name_servers, &mut random);
             }
             let next = if Instant::now() < until {
                 plan.pop()
@@ -80,8 +131,22 @@ impl Nemesis {
         Ok(())
     }
 
+    /// Returns whether a node has crashed, which [`Self::heal`] records, or the cluster did not recover.
+    fn is_broken(&self) -> bool {
+        let alive = |node| self.cluster.process(node).is_some_and(|process| process.alive());
+        self.given_up.load(Ordering::Relaxed) || !self.cluster.nodes().all(alive)
+    }
+
+    /// Records an anomaly and ends the faults.
+    fn give_up(&self, anomaly: &str, problem: &str) {
+        self.given_up.store(true, Ordering::Relaxed);
+        let name = format!("broken {anomaly}: {problem}");
+        self.recorder.record_event(Role::Harness, Payload::Phase(Phase { name }));
+    }
+
     async fn observe_leaders(&self) {
-        for leader in self.observer.broker_leaders().await {
+        let (brokers, names) = tokio::join!(self.observer.broker_leaders(), self.observer.name_leader());
+        for leader in brokers.into_iter().chain(names) {
             self.coverage.lock().record_term(&leader.group.group, leader.group.term);
         }
     }
@@ -92,39 +157,59 @@ impl Nemesis {
         duration: Duration,
         random: &mut ChaCha8Rng,
     ) -> anyhow::Result<()> {
-        let Some(node) = self.resolve(planned.target, random).await else {
+        let Some(aim) = self.resolve(planned.target, random).await else {
             // No leader to target; the next round retries.
             self.record_fault(planned, "-", "missed", None, "no leader at that moment");
             return Ok(());
         };
+        let node = aim.node.as_str();
         match planned.class {
-            Class::Kill => self.kill(planned, &node, duration).await,
-            Class::Pause => self.pause(planned, &node, duration).await,
+            Class::Kill => self.kill(planned, node, duration).await,
+            Class::Pause => self.pause(planned, node, duration).await,
             Class::KillAll => self.kill_all(planned, duration).await,
-            Class::Partition => self.partition(planned, &node, duration).await,
-            Class::Power | Class::Torn => self.power(planned, &node, duration, random).await,
-            Class::Full => self.fill_disk(planned, &node, duration).await,
-            Class::Stall => self.stall(planned, &node, duration).await,
-            Class::SyncError => self.sync_error(planned, &node, duration).await,
-            Class::File => self.corrupt_file(planned, random).await,
+            Class::Partition => self.partition(planned, node, duration).await,
+            Class::Power | Class::Torn => self.power(planned, node, duration, random).await,
+            Class::Full => self.fill_disk(planned, node, duration).await,
+            Class::Stall => self.stall(planned, node, duration).await,
+            Class::SyncError => self.sync_error(planned, node, duration).await,
+            Class::File => self.corrupt_file(planned, &aim.group, random).await,
+            Class::Member => self.change_members(planned, &aim, duration, random).await,
+            Class::Clock => self.shift_clocks(planned, node, duration, random).await,
+            Class::Delay => self.delay_links(planned, node, duration, random).await,
+            Class::Combined => self.combine(planned, &aim, duration, random).await,
         }
     }
 
-    /// Resolves a target to a node at the time the fault starts.
-    async fn resolve(&self, target: Target, random: &mut ChaCha8Rng) -> Option<String> {
-        let pick = |nodes: &[(String, String)], random: &mut ChaCha8Rng| {
-            nodes.get(random.random_range(0..nodes.len())).map(|(node, _)| node.clone())
+    /// Resolves a target at the time the fault starts.
+    async fn resolve(&self, target: Target, random: &mut ChaCha8Rng) -> Option<Aim> {
+        let group = match target {
+            Target::Leader => self.coverage.lock().next_broker_group()?,
+            Target::NameLeader | Target::NameRandom => NAME_GROUP.to_owned(),
+            Target::AtLeader if self.name_servers => NAME_GROUP.to_owned(),
+            _ => self.cluster.broker_groups.choose(random)?.clone(),
         };
-        match target {
-            Target::Leader => {
-                let group = self.coverage.lock().next_broker_group()?;
-                self.observer.leader_of_group(&group).await.map(|view| view.node)
+        let node = match target {
+            Target::Leader | Target::NameLeader | Target::AtLeader => {
+                self.observer.leader_of_group(&group).await?.node
             }
-            Target::NameLeader => self.observer.name_leader().await.map(|view| view.node),
-            Target::Random => pick(&self.cluster.brokers, random),
-            Target::NameRandom => pick(&self.cluster.names, random),
-            Target::All => Some("all".to_owned()),
-        }
+            Target::Random | Target::NameRandom => (*self.cluster.members(&group).choose(random)?).to_owned(),
+            Target::Subset | Target::All => "all".to_owned(),
+        };
+        Some(Aim { group, node })
+    }
+
+    /// Returns the only member of `group` that may be corrupted, and then also the only one that may be wiped.
+    /// Corruption can stay unnoticed, so only one machine per run keeps the damage to a minority.
+    fn expendable(&self, group: &str) -> &str {
+        let members = self.cluster.members(group);
+        members[stream(self.seed, "damaged").random_range(0..members.len())]
+    }
+
+    /// Counts a fault of `class`, and returns the number of earlier ones.
+    fn next_turn(&self, class: Class) -> usize {
+        let mut turns = self.turns.lock();
+        let turn = turns.entry(class).or_default();
+        std::mem::replace(turn, *turn + 1)
     }
 
     async fn kill(&self, planned: ScheduledFault, node: &str, duration: Duration) -> anyhow::Result<()> {
@@ -216,7 +301,8 @@ impl Nemesis {
         self.recorder.record_event(Role::Nemesis, Payload::Fault(fault));
     }
 
-    /// Resumes paused nodes and restarts dead ones. An unexpected exit is recorded as a crash.
+    /// Resumes paused nodes and restarts dead ones. An unexpected exit is recorded as a crash. Then checks
+    /// the membership.
     pub async fn heal(&self) -> anyhow::Result<()> {
         if let Ok(machines) = self.cluster.machines() {
             machines.heal_all()?;
@@ -239,6 +325,9 @@ impl Nemesis {
                     self.cluster.start(node).await?;
                 }
             }
+        }
+        if self.classes.contains(&Class::Member) && !self.given_up.load(Ordering::Relaxed) {
+            self.check_members().await?;
         }
         Ok(())
     }

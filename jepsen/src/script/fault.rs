@@ -117,14 +117,14 @@ impl Runner {
         Ok(())
     }
 
-    /// Returns the name server and broker that run on the machine of `broker`.
-    pub(super) fn machine(broker: &str) -> [String; 2] {
-        [broker.replacen('b', "n", 1), broker.to_owned()]
+    /// Returns the nodes on the machine of `member`.
+    fn machine(&self, member: &str) -> Vec<String> {
+        self.cluster.machine(member).into_iter().map(str::to_owned).collect()
     }
 
     /// Cuts power to the machines of `brokers`.
     pub(super) async fn cut_power(&mut self, brokers: &[String], torn: bool) -> anyhow::Result<()> {
-        let nodes: Vec<String> = brokers.iter().flat_map(|broker| Self::machine(broker)).collect();
+        let nodes: Vec<String> = brokers.iter().flat_map(|broker| self.machine(broker)).collect();
         let names: Vec<&str> = nodes.iter().map(String::as_str).collect();
         let torn = torn.then_some(&mut self.random);
         let cuts = self.cluster.power_cut(&names, torn).await?;
@@ -140,7 +140,8 @@ impl Runner {
     pub(super) async fn start(&mut self, brokers: &[String]) -> StepResult {
         let mut order = brokers.to_vec();
         order.shuffle(&mut self.random);
-        for node in order.iter().flat_map(|broker| Self::machine(broker)) {
+        let nodes: Vec<String> = order.iter().flat_map(|broker| self.machine(broker)).collect();
+        for node in nodes {
             self.cluster.start(&node).await?;
             self.down.remove(&node);
         }
@@ -218,7 +219,7 @@ impl Runner {
         let mut order = brokers.to_vec();
         order.shuffle(&mut self.random);
         for broker in order {
-            for node in Self::machine(&broker) {
+            for node in self.machine(&broker) {
                 self.cluster.signal(&node, Signal::KILL);
                 self.cluster.wait_for_exit(&node).await?;
                 self.cluster.start(&node).await?;

@@ -60,6 +60,9 @@ pub const SCRIPTS: &[(&str, &str)] = &[
     ("no-majority", include_str!("../../scripts/no-majority")),
     ("slow-disks", include_str!("../../scripts/slow-disks")),
     ("slow-disks-long", include_str!("../../scripts/slow-disks-long")),
+    ("witness", include_str!("../../scripts/witness")),
+    ("witness-vote", include_str!("../../scripts/witness-vote")),
+    ("witness-amnesia", include_str!("../../scripts/witness-amnesia")),
 ];
 
 /// Returns the text of a script; `power-cuts:COUNT` is generated from the seed.
@@ -139,11 +142,12 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     Ok(verdict::exit_code(report.verdict))
 }
 
-/// Applies the script's `set` and `disk` steps, which override `options`.
+/// Applies the script's `pair`, `set` and `disk` steps, which override `options`.
 fn with_settings(options: &Options, steps: &[(String, Step)]) -> Options {
     let mut options = options.clone();
     for (_, step) in steps {
         match step {
+            Step::Pair => options.pair = true,
             Step::Set { key, value } => {
                 options.settings.retain(|setting| setting.split('=').next() != Some(key));
                 options.settings.push(format!("{key}={value}"));
@@ -162,7 +166,7 @@ fn header(settings: &Settings, cluster: &Cluster, run: &str) -> Header {
         seed: settings.seed,
         workload: "script".into(),
         faults: vec![settings.name.clone()],
-        topology: "ns3-b3".into(),
+        topology: cluster.topology().into(),
         broker_groups: Vec::new(),
         groups: vec![GROUP.into()],
         scanners: cluster.brokers.iter().map(|(node, _)| node.clone()).collect(),

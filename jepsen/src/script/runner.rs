@@ -161,7 +161,7 @@ impl Runner {
     pub(super) async fn step(&mut self, step: &Step) -> StepResult {
         match step {
             // Applied before the cluster starts.
-            Step::Set { .. } | Step::Disk { .. } => Ok(()),
+            Step::Pair | Step::Set { .. } | Step::Disk { .. } => Ok(()),
             Step::Let { name, role } => self.bind_name(name, *role).await,
             Step::Send { count } => self.send(*count).await,
             Step::SendRejected { count, node } => {
@@ -222,13 +222,10 @@ impl Runner {
         }
     }
 
-    /// Resolves a broker name or a name bound by `let`.
+    /// Resolves the name of a broker or witness, or a name bound by `let`.
     pub(super) fn broker(&self, word: &str) -> anyhow::Result<String> {
         let node = self.names.get(word).map_or(word, String::as_str);
-        ensure!(
-            self.cluster.brokers.iter().any(|(name, _)| name == node),
-            "`{word}` is neither a broker nor a bound name"
-        );
+        ensure!(self.cluster.voters().contains(&node), "`{word}` is neither a member nor a bound name");
         Ok(node.to_owned())
     }
 
@@ -243,6 +240,7 @@ impl Runner {
         let leader = self.await_any_leader().await?;
         let node = match role {
             Role::Leader => leader,
+            Role::Witness => self.cluster.witness.clone().context("only a `pair` has a witness")?.0,
             Role::Follower => {
                 let taken: Vec<&String> = self.names.values().collect();
                 let free = self.cluster.brokers.iter().map(|(node, _)| node);

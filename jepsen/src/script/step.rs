@@ -2,9 +2,10 @@
 //!
 //! | step | meaning |
 //! |---|---|
+//! | `pair` | starts two brokers and a witness instead of three brokers |
 //! | `set KEY=VALUE` | overrides a broker setting before startup |
 //! | `disk NODE MIB` | sets a node's disk size before startup (default 512 MiB) |
-//! | `let NAME = leader\|follower` | binds NAME to the current leader, or to an unnamed follower |
+//! | `let NAME = leader\|follower\|witness` | binds NAME to the current leader, an unnamed follower or the witness |
 //! | `send COUNT` | sends sequentially through the leader until COUNT are acknowledged |
 //! | `send COUNT to NODE rejected` | sends concurrently; none may be acknowledged or ever become visible |
 //! | `load RATE`, `load stop` | starts or stops background sends at RATE per second (0: unthrottled) |
@@ -68,19 +69,22 @@ pub enum Service {
     Read,
 }
 
-/// The broker selected by `let`.
+/// The member selected by `let`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// The ready leader.
     Leader,
     /// A follower that has no name yet.
     Follower,
+    /// The name server that hosts the witness of a pair.
+    Witness,
 }
 
 /// One line of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "documented in the module's table")]
 pub enum Step {
+    Pair,
     Set { key: String, value: String },
     Disk { node: String, mib: u64 },
     Let { name: String, role: Role },
@@ -167,6 +171,8 @@ fn step(words: &[&str]) -> Result<Step, String> {
     Ok(match words {
         ["let", given, "=", "leader"] => Step::Let { name: name(given), role: Role::Leader },
         ["let", given, "=", "follower"] => Step::Let { name: name(given), role: Role::Follower },
+        ["let", given, "=", "witness"] => Step::Let { name: name(given), role: Role::Witness },
+        ["pair"] => Step::Pair,
         ["set", setting] => {
             let (key, value) = setting.split_once('=').ok_or("expected KEY=VALUE")?;
             Step::Set { key: name(key), value: name(value) }

@@ -1,5 +1,7 @@
-//! Namespaces, switch and file systems of the sandbox: everything that needs root.
+//! Namespaces, network, clocks and file systems of the sandbox: everything that needs root.
 
+pub mod clock;
+pub mod delay;
 pub mod disk;
 pub mod rot;
 pub mod sandbox;

@@ -1,10 +1,14 @@
 //! The sandbox network: one namespace per site on a bridge, and a table of blocked directed pairs. A
 //! partition drops packets silently, so connecting hangs as on a real network.
 
+use std::fs::File;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::process::Command;
 
 use super::{sandbox, tool};
@@ -17,6 +21,9 @@ pub const HOST_NAMES: &str = "node%.test";
 /// Host number of the harness, which partitions never affect.
 const HARNESS_SITE: u8 = 100;
 const TABLE: &str = "mqjepsen";
+/// A port on which nothing listens.
+const CLOSED_PORT: u16 = 9;
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
 
 /// The network; there is one per sandbox.
 #[derive(Debug)]
@@ -121,6 +128,32 @@ impl Switch {
             Err(_) => Ok(false),
         }
     }
+
+    /// Measures the time until site `to` refuses a connection from site `from`.
+    pub async fn round_trip(&self, from: u8, to: u8) -> anyhow::Result<Duration> {
+        let address: SocketAddr = format!("{NETWORK}.{to}:{CLOSED_PORT}").parse()?;
+        let measure = move || {
+            let began = Instant::now();
+            match TcpStream::connect_timeout(&address, ROUND_TRIP_MAX) {
+                Err(error) if error.kind() != std::io::ErrorKind::ConnectionRefused => {
+                    Err(error).with_context(|| format!("no round trip from site {from} to site {to}"))
+                }
+                _ => Ok(began.elapsed()),
+            }
+        };
+        tokio::task::spawn_blocking(move || at_site(from, measure)).await?
+    }
+}
+
+/// Runs `work` on a thread in the network namespace of `site`. What it opens stays in that namespace.
+pub fn at_site<T: Send>(site: u8, work: impl FnOnce() -> anyhow::Result<T> + Send) -> anyhow::Result<T> {
+    let entered = || {
+        let namespace = File::open(format!("/run/netns/{}", name(site)))?;
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+        work()
+    };
+    let result = std::thread::scope(|scope| scope.spawn(entered).join());
+    result.map_err(|_| anyhow::anyhow!("the thread at site {site} panicked"))?
 }
 
 fn block(pairs: &[(u8, u8)]) -> anyhow::Result<()> {

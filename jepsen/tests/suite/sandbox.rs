@@ -11,6 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use mq_jepsen::generator::stream;
+use mq_jepsen::sys::delay::SlowLinks;
 use mq_jepsen::sys::disk::{Disk, lost_bytes};
 use mq_jepsen::sys::sandbox;
 use mq_jepsen::sys::switch::{NETWORK, Switch, name};
@@ -28,6 +29,11 @@ fn run_inside(test: &str) {
 #[test]
 fn partitions_affect_only_their_links_and_heal() {
     run_inside("sandbox::inside_partitions");
+}
+
+#[test]
+fn a_slow_link_delays_its_direction_until_it_is_restored() {
+    run_inside("sandbox::inside_slow_links");
 }
 
 #[test]
@@ -97,6 +103,31 @@ async fn inside_partitions() {
     assert!(switch.connects(1, 3, 4_000).await.expect("probe"), "another pair");
     switch.heal_all().expect("heal");
     assert!(switch.connects(2, 3, 4_000).await.expect("probe"));
+}
+
+#[tokio::test]
+#[ignore = "runs inside the sandbox"]
+async fn inside_slow_links() {
+    const DELAY: Duration = Duration::from_millis(150);
+    sandbox::set_up().expect("sandbox");
+    let switch = Switch::create(3).expect("switch");
+    // A loaded machine only lengthens a round trip, so one attempt below the limit suffices.
+    let assert_delays = async |from, to, delays: u32| {
+        let end = Instant::now() + Duration::from_secs(20);
+        loop {
+            let time = switch.round_trip(from, to).await.expect("round trip");
+            assert!(time >= DELAY * delays && Instant::now() < end, "{from} to {to}: {time:?}");
+            if time < DELAY * (delays + 1) {
+                break;
+            }
+        }
+    };
+    let slow = SlowLinks::start(&[(1, 2), (1, 3), (3, 1)], &(DELAY..=DELAY), 1).expect("slow links");
+    for (from, to, delays) in [(1, 2, 1), (2, 1, 1), (1, 3, 2), (2, 3, 0)] {
+        assert_delays(from, to, delays).await;
+    }
+    slow.stop().await.expect("forwarded");
+    assert_delays(1, 3, 0).await;
 }
 
 fn disk() -> Disk {

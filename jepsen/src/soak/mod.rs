@@ -1,0 +1,185 @@
+//! The soak test: runs every workload in every layout under random mixes of faults, several sandboxes at a
+//! time, until the ledger holds enough valid runs of this build.
+
+mod build;
+mod plan;
+mod progress;
+
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+use anyhow::Context;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+
+use crate::checker::coverage::{leader_changes, time_of};
+use crate::history::History;
+use crate::history::record::Payload;
+use crate::ledger::{Ledger, RunRecord, SoakRecord};
+use crate::nemesis::POWER_CUT;
+use crate::sys::sandbox;
+use crate::verdict;
+use build::Build;
+pub use plan::Layout;
+use plan::{Cell, Run};
+use progress::Progress;
+
+/// Time for a run's startup, recovery and extra faults, beyond three times its time limit.
+const OVERHEAD_MAX: Duration = Duration::from_secs(20 * 60);
+
+/// Settings of the soak test.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// `deploy/cluster.sh`.
+    pub script: PathBuf,
+    /// Directory of the binaries.
+    pub bin: PathBuf,
+    /// Raft timer profile.
+    pub timers: String,
+    /// Workload names.
+    pub workloads: Vec<String>,
+    /// Layouts.
+    pub layouts: Vec<Layout>,
+    /// Time under load to reach, or `None` to only print the totals.
+    pub goal: Option<Duration>,
+    /// Number of concurrent runs.
+    pub jobs: usize,
+    /// Length of each run's main phase.
+    pub time_limit: Duration,
+    /// Sends per second.
+    pub rate: u32,
+    /// Mean pause between faults.
+    pub interval: Duration,
+    /// Seed of the first run, incremented for each further run.
+    pub seed: u64,
+    /// Directory for the runs that are not valid.
+    pub out: PathBuf,
+}
+
+/// Runs until the goal is reached, a run is invalid, or `stop` completes. Then prints the totals.
+pub async fn run(settings: Settings, stop: impl Future<Output = &str>) -> anyhow::Result<ExitCode> {
+    let build = Build::read(&settings.bin)?;
+    let ledger = Ledger::for_build(build.hash())?;
+    println!("build    {}, ledger {}", build.hash(), ledger.path().display());
+    let mut progress = Progress::new(&settings);
+    for (cell, seconds, exit, record) in ledger.soak_runs()? {
+        progress.add(&cell, seconds, exit, record);
+    }
+    let (mut result, mut running) = (Ok(()), Vec::new());
+    if let Some(goal) = settings.goal {
+        let jobs = Jobs { settings: &settings, build: &build, ledger: &ledger };
+        tokio::select! {
+            done = jobs.run(goal, &mut progress, &mut running) => result = done,
+            reason = stop => println!("{reason}; unfinished runs are discarded"),
+        }
+    }
+    for run in running {
+        // The sandbox may still be writing while the kernel removes it.
+        let _ = std::fs::remove_dir_all(run.dir(&settings));
+    }
+    print!("{}", progress.table());
+    result?;
+    Ok(ExitCode::from(progress.exit_code(settings.goal.unwrap_or_default())))
+}
+
+struct Jobs<'a> {
+    settings: &'a Settings,
+    build: &'a Build,
+    ledger: &'a Ledger,
+}
+
+impl Jobs<'_> {
+    /// Keeps the unfinished runs in `running`. Dropping the future kills them.
+    async fn run(
+        &self,
+        goal: Duration,
+        progress: &mut Progress,
+        running: &mut Vec<Run>,
+    ) -> anyhow::Result<()> {
+        let (mut jobs, mut seed, mut invalid) = (FuturesUnordered::new(), self.settings.seed, false);
+        loop {
+            while !invalid && running.len() < self.settings.jobs {
+                let busy: Vec<&Cell> = running.iter().map(|run| &run.cell).collect();
+                let Some(cell) = progress.next(goal, self.settings.time_limit, &busy) else { break };
+                let run = Run::new(cell, seed);
+                seed = seed.wrapping_add(1);
+                if !run.dir(self.settings).exists() {
+                    running.push(run.clone());
+                    jobs.push(async move { (self.execute(&run).await, run) });
+                }
+            }
+            let Some((exit, run)) = jobs.next().await else { return Ok(()) };
+            let exit = exit?;
+            running.retain(|other| other.seed != run.seed);
+            self.build.ensure_unchanged()?;
+            self.record(&run, exit, progress)?;
+            invalid |= exit == i32::from(verdict::INVALID);
+        }
+    }
+
+    /// Runs `mqjepsen test` in a new sandbox and returns its exit code.
+    async fn execute(&self, run: &Run) -> anyhow::Result<i32> {
+        let dir = run.dir(self.settings);
+        std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let output = std::fs::File::create_new(dir.join("output.txt")).context("output.txt")?;
+        let mut command = tokio::process::Command::from(sandbox::command(self.build.program())?);
+        command
+            .args(run.arguments(self.settings))
+            .arg("--script")
+            .arg(&self.settings.script)
+            .arg("--out")
+            .arg(dir);
+        // In its own process group, the run does not take a Ctrl-C for a failure.
+        command.process_group(0).kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+        let mut child = command.spawn().context("cannot run unshare")?;
+        let limit = 3 * self.settings.time_limit + OVERHEAD_MAX;
+        let Ok(status) = tokio::time::timeout(limit, child.wait()).await else {
+            println!("killed   {}: still running after {limit:?}", run.cell);
+            return Ok(verdict::HARNESS_FAILURE.into());
+        };
+        Ok(status?.code().unwrap_or(verdict::HARNESS_FAILURE.into()))
+    }
+
+    fn record(&self, run: &Run, exit: i32, progress: &mut Progress) -> anyhow::Result<()> {
+        let dir = run.dir(self.settings);
+        let command = format!("mqjepsen {}", run.arguments(self.settings).join(" "));
+        let (mut seconds, mut record) = (0, SoakRecord { command, ..SoakRecord::default() });
+        let valid = exit == i32::from(verdict::VALID);
+        if valid {
+            (seconds, record.leader_changes, record.power_cuts) = measure(&dir.join("history.jsonl"))?;
+            std::fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
+        } else {
+            record.kept = Some(dir);
+        }
+        let cell = run.cell.to_string();
+        let entry = RunRecord { test_case: &cell, seed: Some(run.seed), count: 1, seconds, exit };
+        self.ledger.add_soak(&entry, &record)?;
+        let detail = match &record.kept {
+            Some(dir) => format!("kept {}", dir.display()),
+            None => format!(
+                "{seconds} s, {} leader changes, {} power cuts",
+                record.leader_changes, record.power_cuts
+            ),
+        };
+        println!("{:8} {cell}, {}: {detail}", progress::outcome(exit), run.nemesis());
+        progress.count_attempt(&cell, valid);
+        progress.add(&cell, seconds, exit, record);
+        Ok(())
+    }
+}
+
+/// Returns a run's seconds under load, the leader changes of its broker groups, and its effective power cuts.
+fn measure(file: &Path) -> anyhow::Result<(u64, u64, u64)> {
+    let records = History::read(file).with_context(|| file.display().to_string())?.records;
+    let (start, end) = time_of(&records, "main").zip(time_of(&records, "heal")).context("no main phase")?;
+    let power_cuts = records.iter().filter(|record| {
+        matches!(&record.op, Payload::Fault(fault) if fault.took_effect == Some(true) && fault.detail.starts_with(POWER_CUT))
+    });
+    Ok((
+        Duration::from_nanos(end - start).as_secs(),
+        leader_changes(&records) as u64,
+        power_cuts.count() as u64,
+    ))
+}
