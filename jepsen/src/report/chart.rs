@@ -90,7 +90,7 @@ pub(super) struct Chart {
     /// Positions at which phases begin.
     boundaries: Vec<(u32, u32)>,
     merged_lanes: usize,
-    fault_lanes: usize,
+    remarks: Vec<Markup>,
 }
 
 impl Chart {
@@ -102,9 +102,8 @@ impl Chart {
         let begun = phases.iter().filter(|span| span.from > axis.from).map(|span| axis.x(span.from));
         let (bands, boundaries) = (merge(bands.collect()), merge(begun.map(|x| (x, x + 1)).collect()));
         let lanes = fault_lanes(&faults);
-        let fault_lanes = lanes.len();
-        let mut chart =
-            Self { axis, y: 2, parts: Vec::new(), bands, boundaries, merged_lanes: 0, fault_lanes };
+        let remarks = vec![text::omitted(lanes.len(), FAULT_LANES_MAX, "fault lanes")];
+        let mut chart = Self { axis, y: 2, parts: Vec::new(), bands, boundaries, merged_lanes: 0, remarks };
         let phases = phases.iter().map(|span| {
             let (from, to, label) = (span.from, span.to, text::name(span.name));
             Bar { from, to, class: "phase", tooltip: format!("{label} from {}", text::time(from)), label }
@@ -167,6 +166,11 @@ impl Chart {
         self.y += height;
     }
 
+    /// Adds a paragraph below the chart.
+    pub fn remark(&mut self, remark: Markup) {
+        self.remarks.push(remark);
+    }
+
     /// Draws a horizontal grid line with its value.
     pub fn grid_line(y: u32, label: &str) -> Markup {
         html! {
@@ -196,7 +200,7 @@ impl Chart {
                 path.boundary d={ @for (x, _) in &self.boundaries { "M" (x) " 0v" (height) } } {}
                 @for part in &self.parts { (part) }
             }
-            (text::omitted(self.fault_lanes, FAULT_LANES_MAX, "fault lanes"))
+            @for remark in &self.remarks { (remark) }
             @if self.merged_lanes > 0 {
                 p.omitted { "Left out: the labels in lanes with more than " (BARS_MAX) " bars." }
             }

@@ -60,7 +60,8 @@ impl<'a> Evidence<'a> {
             None => html! {
                 tr.evidence {
                     td { (self.letter) } td { (i) } td { (text::time(*t)) } td {} td {}
-                    td { (payload.function()) } td {} td.wide { code { (text::values(payload, words, VALUES_MAX)) } }
+                    td { (payload.function()) } td {}
+                    td.wide { code { (text::values(payload, words, VALUES_MAX)) } }
                 }
             },
         }
@@ -88,7 +89,7 @@ pub(super) fn timeline(run: &Run, anomaly: &Anomaly) -> Markup {
         } @else {
             table { (table_head()) @for item in &evidence { (item.row(&words)) } }
             (text::omitted(indices.len(), found, "records that show this anomaly"))
-            (overview(run, &evidence))
+            @if !run.events.faults.is_empty() || !run.events.terms.is_empty() { (overview(run, &evidence)) }
             @for group in evidence.chunk_by(|a, b| a.position.abs_diff(b.position) <= NEIGHBOURS) {
                 (window(run, group, &words))
             }
@@ -177,6 +178,7 @@ fn window(run: &Run, evidence: &[Evidence], words: &BTreeSet<&str>) -> Markup {
     rows.extend(events);
     rows.sort_by_key(|(time, _)| *time);
     let mut chart = Chart::new(axis, &run.events);
+    leaders::add_group_lanes(&mut chart, &run.events);
     for (process, bars) in &lanes {
         chart.lane(&format!("process {process}"), bars);
     }

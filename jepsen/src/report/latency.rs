@@ -9,9 +9,11 @@ use super::chart::{Axis, Chart, bar_key, path_key};
 use super::{OUTCOMES, Run, text};
 use crate::history::{Operation, Outcome};
 
-const HEIGHT: u32 = 110;
+const HEIGHT: u32 = 120;
 /// Points of all plots together.
 const POINTS_MAX: usize = 60_000;
+/// Failed, and unknown, points of one plot. Their marks are large, and more would cover the others.
+const ERROR_POINTS_MAX: usize = 800;
 /// Most intervals for which quantiles are computed.
 const INTERVALS: u64 = 80;
 /// The lines: percentile and CSS class.
@@ -35,7 +37,7 @@ struct Scale {
 }
 
 impl Scale {
-    /// Covers all `operations`, so that the plots can be compared. Latencies below 10 µs are drawn as 10 µs.
+    /// Covers all `operations`, so that the plots can be compared. The lowest value is 10 µs.
     fn new(operations: &[Operation]) -> Self {
         let exponents = || operations.iter().filter_map(latency).map(|ns| ns.max(1).ilog10().clamp(4, 18));
         Self { low: exponents().min().unwrap_or(6), high: exponents().max().unwrap_or(6) + 1 }
@@ -68,6 +70,7 @@ pub(super) fn section(run: &Run) -> Markup {
         let series = OUTCOMES.map(|(outcome, name)| {
             let matching = operations.iter().filter(|op| op.outcome == outcome);
             let points = matching.filter_map(|op| Some((run.axis.x(op.start), scale.y(top, latency(op)?))));
+            let limit = if outcome == Outcome::Ok { limit } else { limit.min(ERROR_POINTS_MAX) };
             (outcome, name, thin(points.collect(), limit))
         });
         drawn += series.iter().map(|(.., points)| points.len()).sum::<usize>();
@@ -104,7 +107,7 @@ pub(super) fn section(run: &Run) -> Markup {
                     }
                 }
                 (chart.finish("Latency of each function over time, on a logarithmic scale"))
-                (text::omitted(completed, drawn, "points, each next to a drawn point with the same outcome"))
+                (text::omitted(completed, drawn, "points, each near a drawn point with the same outcome"))
             }
             (text::omitted(run.operations.len(), completed, "operations, which never completed"))
         }

@@ -29,6 +29,7 @@ pub(super) fn section(run: &Run) -> Markup {
         chart.lane(node, bars);
     }
     chart.time_axis();
+    chart.remark(text::omitted(lanes.len(), LANES_MAX, "node lanes"));
     html! {
         section #leaders {
             h2 { "Faults and leaders" }
@@ -45,7 +46,6 @@ pub(super) fn section(run: &Run) -> Markup {
             @if !lanes.is_empty() || !run.events.faults.is_empty() || !run.events.phases.is_empty() {
                 (chart.finish("Faults, and the term and role of each node over time"))
             }
-            (text::omitted(lanes.len(), LANES_MAX, "node lanes"))
         }
     }
 }
@@ -60,6 +60,7 @@ pub(super) fn add_group_lanes(chart: &mut Chart, events: &Events) {
     for (group, bars) in lanes.iter().take(GROUPS_MAX) {
         chart.lane(&format!("{group} leader"), bars);
     }
+    chart.remark(text::omitted(lanes.len(), GROUPS_MAX, "Raft groups"));
 }
 
 fn bar(span: &TermSpan, label: String) -> Bar {

@@ -102,7 +102,7 @@ pub fn render(history: &History, checked: Result<&Report, &HistoryError>) -> Str
                 (latency::section(&run))
                 (rate::section(&run))
                 (tables::operations(&run))
-                @if let Some(report) = report { (tables::notes(&report.notes)) }
+                @if let Some(report) = report { (tables::notes(&run, &report.notes)) }
                 (tables::events(&run))
             }
         }

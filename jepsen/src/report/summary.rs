@@ -46,7 +46,7 @@ pub(super) fn section(history: &History, run: &Run, checked: Result<&Report, &Hi
             @match history.footer.as_ref().map(|footer| footer.end.as_str()) {
                 Some("complete") => {}
                 Some(end) => { p.warning { "The run did not complete: " (text::clip(end, TEXT_MAX)) } }
-                None => { p.warning { "The history has no footer: the run was interrupted, or the file is damaged." } }
+                None => { p.warning { "The history has no footer: the run or the file was cut short." } }
             }
             (text::omitted(history.records.len(), run.records.len(), "records, from the first malformed one"))
             dl {
@@ -55,7 +55,10 @@ pub(super) fn section(history: &History, run: &Run, checked: Result<&Report, &Hi
                 }
             }
             @if !header.command.is_empty() {
-                dl { div { dt { "Repeat with" } dd { code #repeat { (text::clip(&header.command, COMMAND_MAX)) } } } }
+                dl { div {
+                    dt { "Repeat with" }
+                    dd { code #repeat { (text::clip(&header.command, COMMAND_MAX)) } }
+                } }
             }
         }
         @if !missing.is_empty() {

@@ -65,7 +65,7 @@ fn errors(operations: &[Operation]) -> Markup {
             details {
                 summary { "Errors by code" }
                 table {
-                    tr { @for name in ["Count", "Function", "Outcome", "Code", "First message"] { th { (name) } } }
+                    tr { @for name in ["Count", "Function", "Outcome", "Code", "Example"] { th { (name) } } }
                     @for ((function, outcome, code), (count, message)) in errors.iter().take(ERRORS_MAX) {
                         tr {
                             td { (text::count(*count)) } td { (function) } td { (outcome) }
@@ -80,28 +80,35 @@ fn errors(operations: &[Operation]) -> Markup {
 }
 
 /// Lists the checkers' notes.
-pub(super) fn notes(notes: &[String]) -> Markup {
+pub(super) fn notes(run: &Run, notes: &[String]) -> Markup {
+    let main = run.events.phases.iter().find(|span| span.name == "main");
     html! {
         section #notes {
             h2 { "Notes" }
+            @if let Some(main) = main {
+                p.hint { "Times here count from phase main, at " (text::time(main.from)) " in the charts." }
+            }
             ul { @for note in notes.iter().take(NOTES_MAX) { li { (text::clip(note, TEXT_MAX)) } } }
             (text::omitted(notes.len(), NOTES_MAX, "notes"))
         }
     }
 }
 
-/// Lists the faults and leader changes in order, with the details that do not fit in the charts.
+/// Lists the phases, faults and leader changes in order, with the details that do not fit in the charts.
 pub(super) fn events(run: &Run) -> Markup {
     let faults = run.events.faults.iter().map(|span| (span.from, span.to, span.title(), span.details()));
     let leaders = run.events.leaders().map(|span| (span.from, span.to, span.title(), span.details()));
-    let mut rows: Vec<_> = faults.chain(leaders).collect();
+    let phases = run.events.phases.iter();
+    let phases =
+        phases.map(|span| (span.from, span.to, format!("phase {}", text::name(span.name)), String::new()));
+    let mut rows: Vec<_> = phases.chain(faults).chain(leaders).collect();
     rows.sort_by_key(|(from, ..)| *from);
     html! {
         @if !rows.is_empty() {
             section #events {
                 h2 { "Events" }
                 details {
-                    summary { "Faults and leader changes in order" }
+                    summary { "Phases, faults and leader changes in order" }
                     table {
                         tr { @for name in ["Time", "Duration", "Event", "Details"] { th { (name) } } }
                         @for (from, to, title, details) in rows.iter().take(EVENTS_MAX) {

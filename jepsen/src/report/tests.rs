@@ -164,8 +164,8 @@ fn latency_rate_and_counts_match_the_operations() {
     let page = builder.page(Vec::new());
     let cells = ["100", "0", "1", "50 ms", "95 ms", "99 ms", "100 ms"].map(|cell| format!("<td>{cell}</td>"));
     assert!(page.contains(&format!("<td>send</td>{}", cells.concat())));
-    // The scale is 1 ms to 10 s, from y = 138 up to 28; 49 s of 50 s is at x = 1110.
-    assert!(page.contains(r#"class="points unknown" d="M1110 55m"#));
+    // The scale is 1 ms to 10 s, from y = 148 up to 28; 49 s of 50 s is at x = 1110.
+    assert!(page.contains(r#"class="points unknown" d="M1110 58m"#));
     let (records, operations) = well_formed(&builder.0.records);
     let run = Run::new(records, &operations);
     let rates = rate::rates(&run.by_function["send"], Outcome::Ok, run.axis, 10 * SECOND);

@@ -14,7 +14,7 @@ pub(super) const NAME_MAX: usize = 24;
 /// Characters of a message or description.
 pub(super) const TEXT_MAX: usize = 400;
 
-/// Shortens `text` to `max` characters, and replaces those that are invisible or reorder the text around them.
+/// Shortens `text` to `max` characters, and replaces control and text direction characters.
 pub(super) fn clip(text: &str, max: usize) -> String {
     let visible = |c: char| match c {
         '\n' | '\t' => ' ',
