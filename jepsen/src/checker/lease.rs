@@ -2,12 +2,14 @@
 //!
 //! | anomaly | guarantee |
 //! |---|---|
-//! | `lease-overlap` | a message is not redelivered before its invisible duration expires |
+//! | `lease-overlap` | a message is not redelivered before its invisible duration expires or it is nacked |
 //! | `attempt` | a delivery's attempt number is one more than the deliveries before it |
 
 use std::collections::BTreeMap;
 
+use super::consumers::effective;
 use super::{Anomaly, Delivered, by_message};
+use crate::history::consumers::{ConsumerOp, Nack};
 use crate::history::record::Payload;
 use crate::history::{Operation, Outcome};
 
@@ -16,16 +18,39 @@ const SLACK_NS: u64 = 100_000_000;
 
 /// Returns only anomalies that no interleaving of the operations can explain.
 pub fn check(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
-    let unseen = unseen_receives(operations);
+    let (unseen, nacks) = (unseen_receives(operations), nacks(operations));
     let mut anomalies = Vec::new();
     for ((group, mid), list) in by_message(deliveries) {
         for pair in list.windows(2) {
-            anomalies.extend(overlap(group, mid, pair[0], pair[1]));
+            let is_nacked = |first: Delivered<'_>, second: Delivered<'_>| {
+                let key = (group, first.message.queue, first.message.offset, first.message.attempt);
+                nacks.get(&key).is_some_and(|start| *start < second.end())
+            };
+            if !is_nacked(pair[0], pair[1]) {
+                anomalies.extend(overlap(group, mid, pair[0], pair[1]));
+            }
         }
         let unseen = unseen.get(group).map_or(&[][..], Vec::as_slice);
         anomalies.extend(attempts(group, mid, &list, unseen));
     }
     anomalies
+}
+
+/// Returns the time until which a delivery is certainly invisible, unless it is nacked.
+pub(super) fn invisible_until(delivered: Delivered<'_>) -> u64 {
+    delivered.op.start.saturating_add(delivered.receive.invisible_ms * 1_000_000).saturating_sub(SLACK_NS)
+}
+
+/// Returns the start time of the first nack per group, queue, offset and attempt.
+fn nacks(operations: &[Operation]) -> BTreeMap<(&str, u32, u64, u32), u64> {
+    let mut map = BTreeMap::new();
+    for (op, values) in effective(operations) {
+        if let ConsumerOp::Nack(Nack { group, delivery }) = values {
+            map.entry((group.as_str(), delivery.queue, delivery.offset, delivery.attempt))
+                .or_insert(op.start);
+        }
+    }
+    map
 }
 
 /// Returns, per group, the start times of indeterminate or truncated receives, which may have leased
@@ -43,11 +68,11 @@ fn unseen_receives(operations: &[Operation]) -> BTreeMap<&str, Vec<u64>> {
 }
 
 fn overlap(group: &str, mid: &str, first: Delivered<'_>, second: Delivered<'_>) -> Option<Anomaly> {
-    let free = first.op.start.saturating_add(first.receive.invisible_ms * 1_000_000);
-    if second.end().saturating_add(SLACK_NS) >= free {
+    let free = invisible_until(first);
+    if second.end() >= free {
         return None;
     }
-    let early = (free - second.end()) / 1_000_000;
+    let early = (free + SLACK_NS - second.end()) / 1_000_000;
     let text =
         format!("{mid} was redelivered to {group} {early} ms before its invisible duration could expire");
     Some(Anomaly::new("lease-overlap", text, [first.op.invoked, second.op.invoked]))

@@ -6,11 +6,12 @@
 //! | `phantom` | every delivered message was sent |
 //! | `aborted-read` | a definitely failed send is never delivered |
 //! | `corrupt` | a delivered body equals the one sent |
-//! | `resurrected` | a message is never redelivered to a group after a successful ack |
+//! | `resurrected` | a message is never redelivered to a group after a successful ack or forward |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Anomaly, Delivered};
+use crate::history::consumers::ConsumerOp;
 use crate::history::record::Payload;
 use crate::history::{Operation, Outcome};
 
@@ -101,7 +102,7 @@ fn lost(sends: &BTreeMap<&str, &Operation>, deliveries: &[Delivered<'_>], group:
 fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<Anomaly> {
     let mut acked: BTreeMap<(&str, &str), &Operation> = BTreeMap::new();
     for op in operations.iter().filter(|op| op.outcome == Outcome::Ok) {
-        if let Payload::Ack(ack) = &op.values {
+        if let Payload::Ack(ack) | Payload::Consumer(ConsumerOp::Forward(ack)) = &op.values {
             let first = acked.entry((&ack.group, &ack.mid)).or_insert(op);
             if op.end < first.end {
                 *first = op;
@@ -114,7 +115,8 @@ fn resurrected(operations: &[Operation], deliveries: &[Delivered<'_>]) -> Vec<An
         if let Some(ack) = acked.get(&(group, mid))
             && ack.ended_before(delivered.op)
         {
-            let text = format!("{mid} was delivered to {group} again after a successful ack");
+            let text =
+                format!("{mid} was delivered to {group} again after a successful {}", ack.values.function());
             anomalies.push(Anomaly::new("resurrected", text, [ack.invoked, delivered.op.invoked]));
         }
     }

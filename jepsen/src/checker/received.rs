@@ -1,5 +1,6 @@
 //! Checkers of the workloads whose consumer groups receive all messages.
 
+use super::consumers::repeats;
 use super::{Checker, Findings, copies, coverage, deliveries, fifo, lease, order, queue};
 use crate::history::{History, Operation};
 
@@ -11,8 +12,13 @@ pub(super) const CHECKERS: &[Checker] = &[
 ];
 
 fn check(history: &History, operations: &[Operation], is_fifo: bool) -> Findings {
-    let Findings { mut anomalies, mut missing, mut notes } = coverage::messages(history, operations);
+    let mut findings = coverage::messages(history, operations);
+    if is_fifo {
+        repeats::check(operations, &mut findings);
+    }
+    let Findings { mut anomalies, mut missing, mut notes } = findings;
     let mut operations = operations.to_vec();
+    repeats::flatten(&mut operations);
     let copies = copies::separate(history, &mut operations);
     if copies > 0 {
         notes.push(format!("retries stored in a second broker group during an outage: {copies}"));

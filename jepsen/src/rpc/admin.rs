@@ -142,7 +142,7 @@ pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result
     Ok(())
 }
 
-fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
+pub(super) fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
@@ -152,13 +152,13 @@ fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
     Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
-fn with_deadline<T>(message: T) -> Request<T> {
+pub(super) fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(REQUEST_TIMEOUT);
     request
 }
 
-fn check(result: Option<&AdminResult>) -> Result<(), RequestError> {
+pub(super) fn check(result: Option<&AdminResult>) -> Result<(), RequestError> {
     match result {
         Some(result) if result.code == OK => Ok(()),
         other => {

@@ -4,7 +4,9 @@
 //! other error is indeterminate.
 
 pub mod admin;
+pub mod consumers;
 pub mod pending;
+pub mod remoting;
 mod send;
 mod target;
 
@@ -139,6 +141,18 @@ impl Session {
         batch: u32,
         invisible: Duration,
     ) -> Result<ReceiveResponse, RequestError> {
+        self.receive_attempt(group, broker_group, batch, invisible, None).await
+    }
+
+    /// Like [`Self::receive`]. With an attempt id, the messages come from `broker_group`.
+    pub async fn receive_attempt(
+        &mut self,
+        group: &str,
+        broker_group: &str,
+        batch: u32,
+        invisible: Duration,
+        attempt_id: Option<&str>,
+    ) -> Result<ReceiveResponse, RequestError> {
         let queue = v2::MessageQueue {
             topic: Some(self.topic()),
             id: -1,
@@ -154,6 +168,7 @@ impl Session {
             batch_size: i32::try_from(batch).unwrap_or(i32::MAX),
             invisible_duration: Some(duration(invisible)),
             long_polling_timeout: Some(duration(POLL)),
+            attempt_id: attempt_id.map(str::to_owned),
             ..Default::default()
         });
         match tokio::time::timeout(REQUEST_TIMEOUT, self.read_stream(request)).await {

@@ -1,5 +1,5 @@
-//! The queue and FIFO workloads: send, receive and ack. Some deliveries expire and some are acknowledged
-//! twice. Each of two consumer groups must receive every message.
+//! The load of the queue, FIFO and dead-letter workloads: send, receive and ack. Some deliveries are nacked, some
+//! expire and some are acknowledged twice. Each of two consumer groups must receive every message.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,11 +14,63 @@ use super::client::{Route, WorkloadClient};
 use crate::body;
 use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
-use crate::history::record::{Ack, Kind, Payload, Process, Receive};
+use crate::history::consumers::{ConsumerOp, Nack, Repeat};
+use crate::history::record::{Ack, Delivery, Kind, Payload, Process, Receive};
 use crate::rpc::{Outgoing, ReceivedMessage, RequestError, Session, Target};
 
 /// Mean number of message groups per broker group. All senders share them.
 const MESSAGE_GROUPS: usize = 16;
+
+/// How the workloads differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Variant {
+    /// Normal messages.
+    Queue,
+    /// Messages have message groups, and some receives are repeated with the same attempt id.
+    Fifo,
+    /// Some messages always fail. All sends are native, so that no message has a copy in another broker group.
+    DeadLetters {
+        /// Maximum attempts of each consumer group.
+        max_attempts: &'static [u32],
+    },
+}
+
+/// What a consumer does with a delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reaction {
+    Ack,
+    AckTwice,
+    Nack,
+    /// Forwards it to the dead-letter queue, twice.
+    Forward,
+    /// Restarts as a new client.
+    Crash,
+    Ignore,
+}
+
+impl Variant {
+    /// Chooses a reaction, given a random `percent`. With 0, the delivery does not expire.
+    fn react(self, group: usize, delivery: &Delivery, percent: u32) -> Reaction {
+        // The last digit of the sender's counter decides the fate of a message.
+        let (fails, forwards) = match (self, delivery.mid.chars().next_back()) {
+            (Self::DeadLetters { .. }, Some('0')) => (true, false),
+            (Self::DeadLetters { .. }, Some('3')) => (true, delivery.attempt > 1),
+            (Self::DeadLetters { max_attempts }, Some('6')) => {
+                (delivery.attempt < max_attempts[group], false)
+            }
+            _ => (false, false),
+        };
+        match percent {
+            0..90 if forwards => Reaction::Forward,
+            0..90 if fails => Reaction::Nack,
+            0..85 => Reaction::Ack,
+            85..87 => Reaction::AckTwice,
+            87..92 => Reaction::Nack,
+            92..94 => Reaction::Crash,
+            _ => Reaction::Ignore,
+        }
+    }
+}
 
 /// Workload parameters.
 #[derive(Debug, Clone)]
@@ -33,8 +85,8 @@ pub struct Plan {
     pub target: Target,
     /// Number of queues per broker group.
     pub queues: u32,
-    /// Whether messages have message groups.
-    pub fifo: bool,
+    /// The workload.
+    pub variant: Variant,
     /// Consumer groups.
     pub groups: Vec<String>,
     /// Total sends per second.
@@ -149,11 +201,11 @@ impl Worker {
         let padding =
             if client.random.random_bool(0.05) { 60_000 } else { client.random.random_range(0..1_500) };
         let mut message = Outgoing::new(&mid, body::encode(&mid, padding));
-        if plan.fifo {
+        if plan.variant == Variant::Fifo {
             let count = MESSAGE_GROUPS * plan.target.broker_groups.len();
             message.message_group = Some(message_group(client.random.random_range(0..count)));
         }
-        if client.random.random_bool(0.5) {
+        if client.random.random_bool(0.5) || matches!(plan.variant, Variant::DeadLetters { .. }) {
             let queue = match &message.message_group {
                 Some(message_group) => plan.target.queue_of_message_group(message_group, plan.queues),
                 None => client.choose_queue(&plan.target.queues(plan.queues)),
@@ -163,16 +215,47 @@ impl Worker {
         client.send(&self.route, &message, retry, Payload::Send).await.is_some()
     }
 
+    /// Receives messages. A tenth of the FIFO receives have an attempt id and are sent twice, as after a lost
+    /// response.
     async fn receive(&mut self, group: usize, broker_group: &str) -> Vec<ReceivedMessage> {
+        if self.shared.plan.variant != Variant::Fifo || self.client.random.random_bool(0.9) {
+            return self.receive_once(group, broker_group, None, &[]).await;
+        }
+        self.counter += 1;
+        let attempt_id = format!("{}-{}", self.client.process(), self.counter);
+        let first = self.receive_once(group, broker_group, Some(&attempt_id), &[]).await;
+        if first.is_empty() {
+            return first;
+        }
+        // The second response replaces the receipt handles of the first.
+        let second = self.receive_once(group, broker_group, Some(&attempt_id), &first).await;
+        if second.is_empty() { first } else { second }
+    }
+
+    /// Sends one receive, which is a repetition if `first` has the messages of an earlier one.
+    async fn receive_once(
+        &mut self,
+        group: usize,
+        broker_group: &str,
+        attempt_id: Option<&str>,
+        first: &[ReceivedMessage],
+    ) -> Vec<ReceivedMessage> {
         let node = self.choose_node();
         let (name, invisible) = (self.shared.plan.groups[group].clone(), self.shared.plan.invisible);
         let invisible_ms = u64::try_from(invisible.as_millis()).unwrap_or(u64::MAX);
-        let op = |messages, truncated| {
-            Payload::Receive(Receive { group: name.clone(), invisible_ms, messages, truncated })
+        let deliveries =
+            |messages: &[ReceivedMessage]| messages.iter().map(|message| message.delivery.clone()).collect();
+        let op = |messages: &[ReceivedMessage], truncated| {
+            let receive =
+                Receive { group: name.clone(), invisible_ms, messages: deliveries(messages), truncated };
+            match first {
+                [] => Payload::Receive(receive),
+                first => ConsumerOp::Repeat(Repeat { first: deliveries(first), receive }).into(),
+            }
         };
-        let process = self.begin(op(Vec::new(), false), node);
+        let process = self.begin(op(&[], false), node);
         let result = match self.session(node).await {
-            Ok(session) => session.receive(&name, broker_group, 16, invisible).await,
+            Ok(session) => session.receive_attempt(&name, broker_group, 16, invisible, attempt_id).await,
             Err(error) => Err(error),
         };
         match result {
@@ -180,31 +263,37 @@ impl Worker {
                 if response.truncated || !response.messages.is_empty() {
                     self.shared.record_deliveries(group, &response.messages);
                 }
-                let deliveries = response.messages.iter().map(|message| message.delivery.clone()).collect();
-                self.done(process, op(deliveries, response.truncated), node);
+                self.done(process, op(&response.messages, response.truncated), node);
                 response.messages
             }
             Err(error) => {
                 // A lost response may have carried messages, which reappear after the invisible duration.
                 self.shared.newest[group].store(self.shared.elapsed_ms(), Ordering::Relaxed);
-                self.record_failure(process, op(Vec::new(), false), node, error).await;
+                self.record_failure(process, op(&[], false), node, error).await;
                 Vec::new()
             }
         }
     }
 
-    async fn ack(&mut self, group: usize, message: &ReceivedMessage) {
+    /// Sends one nack, forward or ack.
+    async fn settle(&mut self, group: usize, message: &ReceivedMessage, reaction: Reaction) {
         let node = self.choose_node();
-        let group = self.shared.plan.groups[group].clone();
-        let (mid, attempt) = (message.delivery.mid.clone(), message.delivery.attempt);
-        let op =
-            Payload::Ack(Ack { group: group.clone(), mid, attempt, queue: Some(message.delivery.queue) });
-        let process = self.begin(op.clone(), node);
-        let acked = match self.session(node).await {
-            Ok(session) => session.ack(&group, message).await,
-            Err(error) => Err(error),
+        let (group, delivery) = (self.shared.plan.groups[group].clone(), &message.delivery);
+        let (mid, attempt) = (delivery.mid.clone(), delivery.attempt);
+        let ack = Ack { group: group.clone(), mid, attempt, queue: Some(delivery.queue) };
+        let op = match reaction {
+            Reaction::Nack => ConsumerOp::Nack(Nack { group: ack.group, delivery: delivery.clone() }).into(),
+            Reaction::Forward => ConsumerOp::Forward(ack).into(),
+            _ => Payload::Ack(ack),
         };
-        match acked {
+        let process = self.begin(op.clone(), node);
+        let settled = match (self.session(node).await, reaction) {
+            (Ok(session), Reaction::Nack) => session.nack(&group, message).await,
+            (Ok(session), Reaction::Forward) => session.forward(&group, message).await,
+            (Ok(session), _) => session.ack(&group, message).await,
+            (Err(error), _) => Err(error),
+        };
+        match settled {
             Ok(()) => self.done(process, op, node),
             Err(error) => self.record_failure(process, op, node, error).await,
         }
@@ -229,26 +318,27 @@ impl Worker {
         }
     }
 
-    /// Consumes until stopped. Unless `ack_all` is set, 8% of deliveries expire, 2% are acked twice and 2%
-    /// crash the client before the ack.
-    async fn consume_loop(mut self, group: usize, ack_all: bool) {
+    /// Consumes until stopped. While `draining`, it lets no delivery expire.
+    async fn consume_loop(mut self, group: usize, draining: bool) {
         let mut started = Instant::now();
         let broker_groups = self.shared.plan.target.broker_groups.clone();
         let mut turn = self.client.random.random_range(0..broker_groups.len());
         while !self.shared.stopped() {
             let messages = self.receive(group, &broker_groups[turn % broker_groups.len()]).await;
             // The drain stays with a broker group until that is empty.
-            turn += usize::from(!ack_all || messages.is_empty());
+            turn += usize::from(!draining || messages.is_empty());
             for message in messages {
-                let choice: u32 = if ack_all { 0 } else { self.client.random.random_range(0..100) };
-                match choice {
-                    0..88 => self.ack(group, &message).await,
-                    88..90 => {
-                        self.ack(group, &message).await;
-                        self.ack(group, &message).await;
+                let percent = if draining { 0 } else { self.client.random.random_range(0..100) };
+                match self.shared.plan.variant.react(group, &message.delivery, percent) {
+                    reaction @ (Reaction::Ack | Reaction::Nack) => {
+                        self.settle(group, &message, reaction).await
                     }
-                    90..92 => self.client.renew(),
-                    _ => {}
+                    reaction @ (Reaction::AckTwice | Reaction::Forward) => {
+                        self.settle(group, &message, reaction).await;
+                        self.settle(group, &message, reaction).await;
+                    }
+                    Reaction::Crash => self.client.renew(),
+                    Reaction::Ignore => {}
                 }
             }
             self.crash_sometimes(&mut started);
@@ -277,7 +367,7 @@ impl Load {
         Self { shared, tasks }
     }
 
-    /// Starts new consumers that acknowledge every delivery.
+    /// Starts new consumers that let no delivery expire.
     pub fn drain(plan: &Plan, recorder: &Recorder, first_process: u64) -> Self {
         let shared = Arc::new(Shared::new(plan.clone(), recorder.clone()));
         let mut tasks = JoinSet::new();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mq_protocol::v2::MessageType;
 
 use super::driver::{Context, DRAIN_PROCESS, DRAIN_TIMEOUT, Driver, FINAL_OPERATIONS, PROBE_PROCESS, QUEUES};
+use super::queue::Variant;
 use super::{Workload, queue};
 
 const GROUPS: &[&str] = &["jepsen-queue-g", "jepsen-queue-h"];
@@ -13,23 +14,28 @@ pub(super) const WORKLOADS: &[Workload] = &[
     Workload {
         groups: GROUPS,
         receives: true,
-        ..Workload::new("queue", "Send, receive and ack, with two consumer groups", Queue::boxed)
+        ..Workload::new("queue", "Send, receive and ack, with two consumer groups", |context| {
+            Box::new(Queue::new(context, Variant::Queue))
+        })
     },
     Workload {
         message_type: MessageType::Fifo,
         groups: GROUPS,
         receives: true,
-        ..Workload::new("fifo", "Like queue, with message groups and ordered consumer groups", Queue::boxed)
+        ..Workload::new("fifo", "Like queue, with message groups and ordered consumer groups", |context| {
+            Box::new(Queue::new(context, Variant::Fifo))
+        })
     },
 ];
 
-struct Queue {
+/// Drives the queue workload or a variant of it.
+pub(super) struct Queue {
     plan: queue::Plan,
     load: Option<queue::Load>,
 }
 
 impl Queue {
-    fn boxed(context: &Context) -> Box<dyn Driver> {
+    pub(super) fn new(context: &Context, variant: Variant) -> Self {
         let settings = &context.settings;
         let plan = queue::Plan {
             run: context.run.clone(),
@@ -37,14 +43,14 @@ impl Queue {
             nodes: context.cluster.clients.clone(),
             target: context.target(),
             queues: QUEUES,
-            fifo: settings.workload.message_type == MessageType::Fifo,
+            variant,
             groups: settings.workload.groups.iter().map(ToString::to_string).collect(),
             rate: settings.rate,
             senders: 4,
             consumers: 3,
             invisible: settings.invisible,
         };
-        Box::new(Self { plan, load: None })
+        Self { plan, load: None }
     }
 }
 
