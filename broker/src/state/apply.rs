@@ -215,7 +215,11 @@ impl BrokerApply {
                 effects.wake.extend(self.machine.topics().iter().map(|topic| topic.id));
                 Ok(Vec::new())
             }
-            FrameKind::Blank => Ok(Vec::new()),
+            FrameKind::Blank => {
+                #[cfg(feature = "seeded-bugs")]
+                self.machine.begin_term(&mut self.batch);
+                Ok(Vec::new())
+            }
         }
     }
 

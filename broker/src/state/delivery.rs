@@ -17,6 +17,8 @@ mod in_flight;
 mod message_groups;
 mod progress;
 mod pull;
+#[cfg(feature = "seeded-bugs")]
+mod seeded_bugs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;

@@ -55,6 +55,11 @@ impl ConsumeService {
             return Ok(outcomes);
         }
         let encoded = items.iter().map(|(key, acks)| ack_item(*key, acks)).collect();
+        #[cfg(feature = "seeded-bugs")]
+        if mq_store::seeded::has(mq_store::seeded::Bug::AckBeforeCommit) {
+            self.propose_later(term, encoded, deadline);
+            return Ok(outcomes);
+        }
         let results = self.propose(term, encoded, deadline).await?;
         for (acks, result) in items.values().zip(&results) {
             for (slot, (i, _)) in acks.iter().enumerate() {

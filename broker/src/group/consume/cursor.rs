@@ -170,6 +170,11 @@ impl ConsumeService {
         if cursor.fenced {
             return Ok(false);
         }
+        #[cfg(feature = "seeded-bugs")]
+        if mq_store::seeded::has(mq_store::seeded::Bug::OffsetOnlyOnLeader) {
+            self.commit_locally(key, offset);
+            return Ok(true);
+        }
         let action = if may_lower { Action::Set } else { Action::Raise };
         let item = commit_item(key, Commit { reset_index: cursor.reset_index, offset }, action);
         let result = self.propose(term, vec![item], deadline).await?.pop().unwrap_or_default();

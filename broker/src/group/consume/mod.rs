@@ -18,6 +18,8 @@ mod pull;
 pub(crate) mod read;
 mod receive;
 mod reservation;
+#[cfg(feature = "seeded-bugs")]
+mod seeded_bugs;
 mod selector;
 mod skipped;
 

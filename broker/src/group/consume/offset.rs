@@ -59,6 +59,11 @@ impl ConsumeService {
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         let term = self.leader_term()?;
+        #[cfg(feature = "seeded-bugs")]
+        if mq_store::seeded::has(mq_store::seeded::Bug::OffsetOnlyOnLeader) {
+            self.commit_locally(self.progress_key(subscription, queue)?, offset);
+            return Ok(());
+        }
         let items = vec![self.commit_item(command::COMMIT_OFFSET, subscription, queue, offset)?];
         let results = self.propose(term, items, deadline).await?;
         let result = results.first().cloned().unwrap_or_default();

@@ -12,6 +12,15 @@ use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::types::LogTime;
 
 impl Machine {
+    /// Applies the first entry of a term, in which seeded bugs lose state.
+    #[cfg(feature = "seeded-bugs")]
+    pub(crate) fn begin_term(&mut self, batch: &mut WriteBatch) {
+        if mq_store::seeded::has(mq_store::seeded::Bug::QueueLocksForgotten) {
+            self.locks.forget(|_| true, batch);
+        }
+        self.deliveries.lock().begin_term(batch);
+    }
+
     /// Resolves the progress key of a command, failing if the group, topic or queue does not exist.
     pub(super) fn progress_key(
         &self,
