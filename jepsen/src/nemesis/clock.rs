@@ -1,4 +1,5 @@
-//! Steps the wall clocks of some nodes, holds or repeats the step, and resets them.
+//! Steps the wall clocks of some nodes, holds or repeats the step, and resets them. Half of the faults move
+//! a leader in between, so that the next one has to continue from times that another clock produced.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -8,7 +9,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::schedule::{ScheduledFault, Target};
-use super::{Nemesis, RECOVERY_TIMEOUT};
+use super::{Aim, Nemesis, RECOVERY_TIMEOUT};
 use crate::checker::clock::offset_detail;
 use crate::cluster::wall_clock;
 
@@ -21,16 +22,16 @@ const EARLY_LEAD_MS_MAX: i64 = 2_000;
 const JUMPS: u32 = 4;
 
 impl Nemesis {
-    /// Shifts the clock of `node`, or those of a random subset of all nodes.
+    /// Shifts the clock of the targeted node, or those of a random subset of all nodes.
     pub(super) async fn shift_clocks(
         &self,
         planned: ScheduledFault,
-        node: &str,
+        aim: &Aim,
         duration: Duration,
         random: &mut ChaCha8Rng,
     ) -> anyhow::Result<()> {
         let clocks = self.cluster.machines()?.clocks()?;
-        let mut nodes = vec![node];
+        let mut nodes = vec![aim.node.as_str()];
         if planned.target == Target::Subset {
             nodes = self.cluster.nodes().collect();
             nodes.shuffle(random);
@@ -53,7 +54,12 @@ impl Nemesis {
                 clocks.set(node, offset)?;
                 offsets.push((*node, offset));
             }
-            tokio::time::sleep(duration / steps).await;
+            tokio::time::sleep(duration / steps / 2).await;
+            if step == 0 && random.random_bool(0.5) {
+                let moved = self.transfer(&aim.group, nodes[0], random).await;
+                self.report_if_stuck(moved.map(drop))?;
+            }
+            tokio::time::sleep(duration / steps / 2).await;
         }
         let (took_effect, detail) = self.probe_clocks(&offsets).await;
         self.record_fault(planned, nodes[0], "probe", Some(took_effect), &detail);

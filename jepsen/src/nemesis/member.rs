@@ -83,7 +83,8 @@ impl Nemesis {
         self.report_if_stuck(result)
     }
 
-    fn report_if_stuck(&self, result: anyhow::Result<()>) -> anyhow::Result<()> {
+    /// Turns a change that did not complete into an anomaly. Other errors are harness failures.
+    pub(super) fn report_if_stuck(&self, result: anyhow::Result<()>) -> anyhow::Result<()> {
         result.or_else(|error| error.downcast().map(|Stuck(problem)| self.give_up("membership", &problem)))
     }
 
@@ -148,7 +149,7 @@ impl Nemesis {
 
     /// Transfers leadership to `node`, or to another member if it leads or cannot. Returns whether the term
     /// rose, and a description.
-    async fn transfer(
+    pub(super) async fn transfer(
         &self,
         group: &str,
         node: &str,

@@ -174,7 +174,7 @@ impl Nemesis {
             Class::SyncError => self.sync_error(planned, node, duration).await,
             Class::File => self.corrupt_file(planned, &aim.group, random).await,
             Class::Member => self.change_members(planned, &aim, duration, random).await,
-            Class::Clock => self.shift_clocks(planned, node, duration, random).await,
+            Class::Clock => self.shift_clocks(planned, &aim, duration, random).await,
             Class::Delay => self.delay_links(planned, node, duration, random).await,
             Class::Combined => self.combine(planned, &aim, duration, random).await,
         }
