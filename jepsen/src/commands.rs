@@ -20,7 +20,9 @@ impl ListKind {
         let names: Vec<String> = match self {
             Self::Mutants => {
                 let all = mutants::list(&[]).map_err(anyhow::Error::msg)?;
-                all.into_iter().map(|mutant| mutant.bug).collect()
+                let mut bugs: Vec<_> = all.into_iter().map(|mutant| mutant.bug).collect();
+                bugs.dedup();
+                bugs
             }
             Self::Scripts => script::SCRIPTS.iter().map(|(name, _)| (*name).to_owned()).collect(),
         };
