@@ -19,9 +19,9 @@ const LANE_HEIGHT: u32 = 18;
 const CHAR_WIDTH: u32 = 7;
 /// A lane with more bars than this merges them, without labels.
 const BARS_MAX: usize = 120;
-const FAULT_LANES_MAX: usize = 24;
-/// Lanes for overlapping faults of one class.
-const OVERLAP_MAX: usize = 3;
+const FAULT_LANES_MAX: usize = 32;
+/// Lanes for overlapping faults of one class: one for each process of a cluster.
+const OVERLAP_MAX: usize = 6;
 
 /// A period, in nanoseconds since the start of the run.
 #[derive(Clone, Copy)]
@@ -208,25 +208,40 @@ impl Chart {
     }
 }
 
-/// Returns a lane per fault class, and more where faults of a class overlap.
+#[derive(Default)]
+struct FaultLane<'a> {
+    bars: Vec<Bar>,
+    /// Node and end of the fault that ends last.
+    node: &'a str,
+    end: u64,
+}
+
+/// Returns a lane per fault class, and more where faults of a class overlap. An event during a fault of its
+/// node is a notch in that fault's bar.
 fn fault_lanes(faults: &[&FaultSpan]) -> Vec<(String, Vec<Bar>)> {
-    let mut classes: BTreeMap<&str, Vec<Vec<Bar>>> = BTreeMap::new();
+    let mut classes: BTreeMap<&str, Vec<FaultLane>> = BTreeMap::new();
     for span in faults {
-        let (class, label) = match (span.is_step(), span.is_band()) {
-            (true, _) => ("step", span.title()),
-            (_, true) => ("fault", text::name(&span.first.node)),
-            _ => ("instant", String::new()),
-        };
-        let tooltip = format!("{} at {}", span.title(), text::time(span.from));
-        let bar = Bar { from: span.from, to: span.to, class, label, tooltip };
+        let (from, to, node) = (span.from, span.to, span.first.node.as_str());
         let lanes = classes.entry(&span.first.class).or_default();
-        let free = lanes.iter().position(|lane| lane.last().is_none_or(|last| last.to <= bar.from));
-        let at = free.unwrap_or(lanes.len().min(OVERLAP_MAX - 1));
-        lanes.resize_with(lanes.len().max(at + 1), Vec::new);
-        lanes[at].push(bar);
+        let free = lanes.iter().position(|lane| lane.end <= from).unwrap_or(lanes.len().min(OVERLAP_MAX - 1));
+        let (class, label, at) = match lanes.iter().position(|lane| lane.node == node && lane.end > from) {
+            _ if span.is_step() => ("step", span.title(), free),
+            _ if span.is_band() => ("fault", text::name(node), free),
+            Some(during) => ("notch", String::new(), during),
+            None => ("instant", String::new(), free),
+        };
+        lanes.resize_with(lanes.len().max(at + 1), FaultLane::default);
+        let lane = &mut lanes[at];
+        let tooltip = format!("{} at {}", span.title(), text::time(from));
+        lane.bars.push(Bar { from, to, class, label, tooltip });
+        if to > lane.end {
+            (lane.node, lane.end) = (node, to);
+        }
     }
     let classes = classes.into_iter();
-    classes.flat_map(|(class, lanes)| lanes.into_iter().map(move |bars| (text::name(class), bars))).collect()
+    classes
+        .flat_map(|(class, lanes)| lanes.into_iter().map(move |lane| (text::name(class), lane.bars)))
+        .collect()
 }
 
 /// Returns the left and right edge of an interval, far enough apart to be seen.

@@ -190,6 +190,7 @@ fn window(run: &Run, evidence: &[Evidence], words: &BTreeSet<&str>) -> Markup {
             strong { "Around " (letters) }
             @for (_, name) in OUTCOMES { (bar_key(name, name)) }
             (bar_key("ok marked", "shows the anomaly"))
+            span.hint { "Up to " (NEIGHBOURS) " operations before and after, and some pending ones." }
         }
         (chart.finish("Operations of each process around the anomaly"))
         details {

@@ -114,6 +114,7 @@ fn overlapping_faults_keep_their_own_intervals() {
         (2, "kill", "b2", "start"),
         (3, "file", "b1", "start"),
         (4, "kill", "b1", "probe"),
+        (4, "kill", "b2", "wipe"),
         (5, "kill", "b1", "stop"),
         (6, "kill", "b2", "skip"),
         (7, "pause", "-", "missed"),
@@ -125,11 +126,19 @@ fn overlapping_faults_keep_their_own_intervals() {
     let events = Events::new(&builder.0.records, 10 * SECOND);
     let spans: Vec<_> =
         events.faults.iter().map(|s| (s.from / SECOND, s.to / SECOND, s.unfinished)).collect();
-    let expected =
-        [(1, 5, false), (2, 6, false), (3, 10, true), (7, 7, false), (8, 9, false), (9, 10, false)];
+    let expected = [
+        (1, 5, false),
+        (2, 6, false),
+        (3, 10, true),
+        (4, 4, false),
+        (7, 7, false),
+        (8, 9, false),
+        (9, 10, false),
+    ];
     assert_eq!(spans, expected);
     let chart = chart::Chart::new(Axis::new(0, 10 * SECOND), &events).finish("").into_string();
     assert_eq!(chart.matches(">kill</text>").count(), 2, "overlapping faults get a lane each");
+    assert!(between(&chart, "kill b2 at", "class=\"lane\"").contains("kill b2: wipe"), "in the lane of b2");
     assert!(between(&chart, r#"class="band" d=""#, "\"").starts_with("M230 0H1130v"), "one band from 1 s on");
 }
 
