@@ -187,8 +187,9 @@ pub async fn probe(plan: &Plan, recorder: &Recorder, first_process: u64, count: 
     let mut sender = Sender::new(&shared, shared.client("probe", 0, first_process));
     let mut reader = Reader::new(&shared, shared.client("probe", 1, first_process), 0);
     let mut acknowledged = 0;
-    for _ in 0..count {
+    for (_, queue) in (0..count).zip(plan.queue_numbers().into_iter().cycle()) {
         acknowledged += u64::from(sender.send().await);
+        reader.pull(queue, false).await;
         reader.query_offsets_once().await;
     }
     acknowledged

@@ -50,7 +50,7 @@ impl Reader {
     }
 
     /// Pulls once. Returns `false` if the response was empty.
-    async fn pull(&mut self, queue: u32, replicas: bool) -> bool {
+    pub(super) async fn pull(&mut self, queue: u32, replicas: bool) -> bool {
         let at = self.client.random.random_range(0..self.members.len());
         let node = self.shared.plan.members[at].node.clone();
         let known = self.next.get(&queue).copied();
