@@ -142,6 +142,9 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
     let mut cluster = test.layout.apply(test.at.options(dir, settings));
     cluster.sandbox = test.sandbox;
     cluster.clocks = faults.contains(&Class::Clock);
+    cluster
+        .settings
+        .extend(test.workload.clock_settings.iter().filter(|_| cluster.clocks).map(ToString::to_string));
     // Avoid port conflicts with other clusters on this machine.
     cluster.port_base.get_or_insert_with(|| "auto".into());
     cluster.timers.get_or_insert_with(|| "test".into());

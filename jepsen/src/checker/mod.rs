@@ -5,17 +5,23 @@ pub mod clock;
 mod consumers;
 pub mod copies;
 pub mod coverage;
+mod dedup;
 pub mod fifo;
+mod high_water;
 pub mod lease;
+mod linearizable;
 pub mod log;
+mod meta;
 pub mod monitor;
 pub mod order;
 pub mod pending;
 pub mod queue;
 mod received;
 pub mod responses;
+mod retain;
 mod scanned;
 pub mod script;
+mod topic;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -110,7 +116,9 @@ impl Checker {
 
     /// Rejects unknown workloads, so that an unchecked history is never reported valid.
     pub fn named(workload: &str) -> Result<&'static Self, HistoryError> {
-        let mut all = [received::CHECKERS, scanned::CHECKERS, consumers::CHECKERS].into_iter().flatten();
+        const OTHERS: &[Checker] = &[meta::CHECKER, dedup::CHECKER, topic::CHECKER, retain::CHECKER];
+        let mut all =
+            [received::CHECKERS, scanned::CHECKERS, consumers::CHECKERS, OTHERS].into_iter().flatten();
         all.find(|checker| checker.workload == workload).ok_or_else(|| HistoryError::Line {
             line: 1,
             problem: format!("no checker for the workload `{workload}`"),

@@ -2,9 +2,11 @@
 
 pub mod consumers;
 pub mod file;
+pub mod meta;
 pub mod operation;
 pub mod queues;
 pub mod record;
+pub mod topics;
 
 pub use file::{History, HistoryError, Recorder};
 pub use operation::{Operation, Outcome};

@@ -12,6 +12,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::consumers::ConsumerOp;
+use super::meta::MetaOp;
+use super::topics::TopicOp;
 
 /// Version of the line format, in the header.
 pub const SCHEMA: u32 = 1;
@@ -118,6 +120,12 @@ pub enum Payload {
     /// An operation on the state of a consumer group.
     #[serde(untagged)]
     Consumer(ConsumerOp),
+    /// An operation on the name servers.
+    #[serde(untagged)]
+    Meta(MetaOp),
+    /// An operation on a topic's life cycle, deduplication or retention.
+    #[serde(untagged)]
+    Topic(TopicOp),
 }
 
 impl Payload {
@@ -147,6 +155,8 @@ impl Payload {
             Payload::Phase(_) => "phase",
             Payload::Digest(_) => "digest",
             Payload::Consumer(op) => op.function(),
+            Payload::Meta(op) => op.function(),
+            Payload::Topic(op) => op.function(),
         }
     }
 }

@@ -169,7 +169,12 @@ pub(super) fn check(result: Option<&AdminResult>) -> Result<(), RequestError> {
     }
 }
 
-fn parse_record(record: &QueueRecord) -> PulledRecord {
+/// Accepts `code` as well as success, because it is a result of the request.
+pub(super) fn check_or(result: Option<&AdminResult>, code: v2::Code) -> Result<(), RequestError> {
+    if result.is_some_and(|result| result.code == code as i32) { Ok(()) } else { check(result) }
+}
+
+pub(super) fn parse_record(record: &QueueRecord) -> PulledRecord {
     let (mid, intact) = body::parse(&record.body);
     // The id in the record must match the id in the body.
     let intact = intact && record.message_id == mid;

@@ -5,10 +5,13 @@
 
 pub mod admin;
 pub mod consumers;
+pub(crate) mod metrics;
+pub(crate) mod names;
 pub mod pending;
 pub mod remoting;
 mod send;
 mod target;
+pub(crate) mod topics;
 
 use std::time::{Duration, Instant};
 
@@ -100,6 +103,16 @@ pub struct ReceiveResponse {
     pub truncated: bool,
 }
 
+/// Connects to any gRPC port. A failure means that nothing was sent.
+pub(crate) async fn connect(address: &str) -> Result<Channel, RequestError> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
+    tokio::time::timeout(2 * CONNECT_TIMEOUT, endpoint.connect())
+        .await
+        .map_err(|_| RequestError::connect("connect timed out"))?
+        .map_err(|error| RequestError::connect(describe(&error)))
+}
+
 /// A connection of one client to one node.
 #[derive(Debug, Clone)]
 pub struct Session {
@@ -111,14 +124,14 @@ pub struct Session {
 impl Session {
     /// Connects. A failure means that nothing was sent.
     pub async fn connect(address: &str, client_id: &str, target: &Target) -> Result<Self, RequestError> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
-        let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
-        let channel = tokio::time::timeout(2 * CONNECT_TIMEOUT, endpoint.connect())
-            .await
-            .map_err(|_| RequestError::connect("connect timed out"))?
-            .map_err(|error| RequestError::connect(describe(&error)))?;
+        let channel = connect(address).await?;
         let client_id = client_id.parse().map_err(|_| RequestError::connect("client id is not ASCII"))?;
         Ok(Self { client: MessagingServiceClient::new(channel), client_id, target: target.clone() })
+    }
+
+    /// Returns a session for another topic on the same connection.
+    pub(crate) fn with_target(&self, target: Target) -> Self {
+        Self { target, ..self.clone() }
     }
 
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {

@@ -1,6 +1,7 @@
 //! Sends one message, as an official client or as a native producer does.
 
 use bytes::Bytes;
+use futures::TryFutureExt;
 use mq_protocol::headers::{self, ProducerSequence};
 use mq_protocol::v2::{self, SendMessageRequest};
 use tonic::Request;
@@ -19,6 +20,8 @@ pub struct Outgoing {
     pub body: Bytes,
     /// The queue number and sequence of a native producer. Official clients leave the placement to the broker.
     pub native: Option<(u32, ProducerSequence)>,
+    /// A queue number whose broker group must store the message, although the broker chooses the queue.
+    pub broker_group_of: Option<u32>,
     /// Message group of a FIFO message.
     pub message_group: Option<String>,
     /// When a delayed or half message becomes visible.
@@ -28,7 +31,14 @@ pub struct Outgoing {
 impl Outgoing {
     /// Creates a normal message of an official client.
     pub fn new(mid: &str, body: Vec<u8>) -> Self {
-        Self { mid: mid.to_owned(), body: body.into(), native: None, message_group: None, visible_at: None }
+        Self {
+            mid: mid.to_owned(),
+            body: body.into(),
+            native: None,
+            broker_group_of: None,
+            message_group: None,
+            visible_at: None,
+        }
     }
 
     fn system_properties(&self) -> v2::SystemProperties {
@@ -65,8 +75,23 @@ pub struct Receipt {
 impl Session {
     /// Sends a message once.
     pub async fn send(&mut self, message: &Outgoing) -> Result<Receipt, RequestError> {
+        self.send_noting_reason(message, &mut None).await
+    }
+
+    /// Like [`Self::send`], and sets `reason` if the broker says why the outcome cannot be known.
+    pub(crate) async fn send_noting_reason(
+        &mut self,
+        message: &Outgoing,
+        reason: &mut Option<String>,
+    ) -> Result<Receipt, RequestError> {
         let request = self.send_request(message)?;
-        let response = with_timeout(self.client.send_message(request)).await?;
+        let response = self.client.send_message(request).inspect_ok(|response| {
+            *reason = response
+                .metadata()
+                .get(headers::REASON)
+                .and_then(|value| Some(value.to_str().ok()?.to_owned()));
+        });
+        let response = with_timeout(response).await?;
         check(response.status.as_ref())?;
         let malformed = |msg| RequestError::Unknown(Cause { code: "entries".into(), msg });
         let [entry] = <[_; 1]>::try_from(response.entries)
@@ -89,13 +114,14 @@ impl Session {
             ..Default::default()
         };
         let mut request = self.request(SendMessageRequest { messages: vec![message] });
-        if let Some((queue, sequence)) = outgoing.native {
-            let metadata = request.metadata_mut();
+        let metadata = request.metadata_mut();
+        if let Some((_, sequence)) = outgoing.native {
             metadata.insert(headers::PRODUCER, sequence.to_string().parse().map_err(RequestError::connect)?);
-            if self.target.broker_groups.len() > 1 {
-                let name = self.target.broker_group_of(queue);
-                metadata.insert(headers::BROKER_GROUP, name.parse().map_err(RequestError::connect)?);
-            }
+        }
+        let queue = outgoing.native.map(|(queue, _)| queue).or(outgoing.broker_group_of);
+        if let Some(queue) = queue.filter(|_| self.target.broker_groups.len() > 1) {
+            let name = self.target.broker_group_of(queue);
+            metadata.insert(headers::BROKER_GROUP, name.parse().map_err(RequestError::connect)?);
         }
         Ok(request)
     }

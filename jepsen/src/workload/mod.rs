@@ -1,13 +1,19 @@
 //! Workloads: client operations against a cluster, recorded as a history.
 
+mod api_client;
 pub(crate) mod client;
 mod consumers;
+mod dedup;
 pub mod driver;
 pub mod log;
+mod meta;
 pub mod pending;
 pub mod queue;
 mod received;
+mod retain;
 mod scanned;
+mod topic;
+mod workers;
 
 use std::sync::LazyLock;
 
@@ -16,8 +22,10 @@ use mq_protocol::v2::MessageType;
 
 use driver::{Context, Driver};
 
-static ALL: LazyLock<Vec<Workload>> =
-    LazyLock::new(|| [received::WORKLOADS, scanned::WORKLOADS, consumers::WORKLOADS].concat());
+static ALL: LazyLock<Vec<Workload>> = LazyLock::new(|| {
+    let others = [meta::WORKLOAD, dedup::WORKLOAD, topic::WORKLOAD, retain::WORKLOAD];
+    [received::WORKLOADS, scanned::WORKLOADS, consumers::WORKLOADS, &others].concat()
+});
 
 /// Describes a workload. The checker with the same name checks its histories.
 #[derive(Debug, Clone, Copy)]
@@ -32,6 +40,8 @@ pub struct Workload {
     pub groups: &'static [&'static str],
     /// Broker setting overrides, `key=value`. They take precedence over those of the sandbox.
     pub settings: &'static [&'static str],
+    /// Further overrides for runs whose faults step clocks.
+    pub clock_settings: &'static [&'static str],
     /// Whether it receives messages, so that `--invisible` applies.
     pub receives: bool,
     /// Whether it ends with a scan through every broker.
@@ -51,6 +61,7 @@ impl Workload {
             message_type: MessageType::Normal,
             groups: &[],
             settings: &[],
+            clock_settings: &[],
             receives: false,
             scans: false,
             targets_name_servers: false,
