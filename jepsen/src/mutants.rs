@@ -47,7 +47,8 @@ struct List {
 pub fn list(only: &[String]) -> Result<Vec<Mutant>, String> {
     let List { mut mutant } = toml::from_str(LIST).map_err(|problem| format!("mutants.toml: {problem}"))?;
     if let Some(unknown) = only.iter().find(|name| !mutant.iter().any(|known| known.bug == **name)) {
-        let names: Vec<_> = mutant.iter().map(|mutant| mutant.bug.as_str()).collect();
+        let mut names: Vec<_> = mutant.iter().map(|mutant| mutant.bug.as_str()).collect();
+        names.dedup();
         return Err(format!("unknown mutant `{unknown}`; available: {}", names.join(", ")));
     }
     mutant.retain(|mutant| only.is_empty() || only.contains(&mutant.bug));
@@ -205,8 +206,8 @@ mod tests {
     #[test]
     fn every_mutant_has_a_valid_run_and_expected_anomalies() {
         let all = list(&[]).expect("mutants.toml parses");
-        let bugs: BTreeSet<_> = all.iter().map(|mutant| &mutant.bug).collect();
-        assert_eq!(bugs.len(), all.len(), "one entry for each bug");
+        let runs: BTreeSet<_> = all.iter().map(|mutant| (&mutant.bug, &mutant.run)).collect();
+        assert_eq!(runs.len(), all.len(), "one entry for each bug and run");
         for mutant in &all {
             assert!(!mutant.anomalies.is_empty(), "{}", mutant.bug);
             let words: Vec<&str> = mutant.run.split_whitespace().collect();
@@ -218,5 +219,18 @@ mod tests {
         }
         assert!(list(&["B99".into()]).expect_err("unknown").contains("B99"));
         assert_eq!(list(&["B2".into()]).expect("known").len(), 1);
+    }
+
+    #[test]
+    fn every_workload_must_detect_a_bug() {
+        let all = list(&[]).expect("mutants.toml parses");
+        for workload in crate::workload::Workload::all() {
+            let command = format!("test --workload {} ", workload.name);
+            assert!(
+                all.iter().any(|mutant| mutant.run.starts_with(&command)),
+                "no mutant for {}",
+                workload.name
+            );
+        }
     }
 }

@@ -8,6 +8,7 @@ use mq_raft::{Leadership, RaftGroup};
 use mq_runtime::clock::Clock;
 use mq_runtime::random::Random;
 use mq_store::Term;
+use mq_store::seeded::{self, Bug};
 use prost::Message;
 use tonic::transport::Channel;
 
@@ -115,7 +116,11 @@ impl Node {
 
     /// Waits for a read barrier if `linearizable`, and otherwise checks that the state is not too stale.
     pub async fn prepare_read(&self, linearizable: bool, deadline: Instant) -> Result<(), NameError> {
-        if linearizable { self.barrier(deadline).await } else { self.check_fresh() }
+        if linearizable && !seeded::has(Bug::StaleRead) {
+            self.barrier(deadline).await
+        } else {
+            self.check_fresh()
+        }
     }
 
     /// Confirms leadership before responding from local state, unless it was confirmed recently.

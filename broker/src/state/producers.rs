@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mq_protocol::cluster::item_result::Code;
+use mq_store::seeded::{self, Bug};
 use mq_store::{State, WriteBatch};
 
 use super::keys::{KeyReader, PRODUCER_RESULTS, PRODUCERS};
@@ -178,6 +179,10 @@ impl Producers {
     /// Records the location of a send that [`Producers::check`] found to be new.
     pub(crate) fn stored(&mut self, send: NativeSend, location: StoredLocation) {
         if let Some(producer) = self.by_id.get_mut(&send.producer_id) {
+            if seeded::has(Bug::DuplicatesForgotten) {
+                // Assumes that a producer retries only its latest send.
+                producer.results.clear();
+            }
             producer.results.insert(send.sequence, location);
             producer.current.push(send.sequence);
         }

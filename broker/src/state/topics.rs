@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use mq_protocol::cluster::{TopicCommand, TopicResult, item_result::Code, topic_command::Action};
 use mq_protocol::{feature_level, topic_type};
+use mq_store::seeded::{self, Bug};
 use mq_store::{LogOffset, QueueId, QueueOffset, QueueRun, State, Unit, WriteBatch, running_digest};
 use prost::Message;
 
@@ -292,9 +293,16 @@ impl Topics {
         if level >= feature_level::TOPIC_PLACEMENT {
             merge_placement(&mut topic, command).map_err(|detail| (Code::Invalid, detail))?;
         }
-        let queues = topic.queues;
-        let entry =
-            Entry { topic: Arc::new(topic), living: true, next: vec![QueueTail::default(); queues as usize] };
+        let mut next = vec![QueueTail::default(); topic.queues as usize];
+        if let Some(old) = id.and_then(|id| self.entry(id)).filter(|_| seeded::has(Bug::DeletedTopicVisible))
+        {
+            // Takes over the queues of the deleted topic.
+            topic.incarnation = old.topic.incarnation;
+            topic.queues = topic.queues.max(old.topic.queues);
+            next.clone_from(&old.next);
+            next.resize(topic.queues as usize, QueueTail::default());
+        }
+        let entry = Entry { topic: Arc::new(topic), living: true, next };
         self.ids.insert(full_name(&command.namespace, &command.name), entry.topic.id);
         let id = entry.topic.id;
         match self.entries.get_mut(id as usize - 1) {
@@ -338,7 +346,9 @@ impl Topics {
     fn delete(&mut self, id: u32, batch: &mut WriteBatch) -> (TopicResult, Changed) {
         let entry = &mut self.entries[id as usize - 1];
         entry.living = false;
-        entry.next.clear();
+        if !seeded::has(Bug::DeletedTopicVisible) {
+            entry.next.clear();
+        }
         let incarnation = entry.topic.incarnation;
         batch.put(TOPICS, &id.to_be_bytes(), &entry.record().encode_to_vec());
         for queue in 0..entry.topic.queues {

@@ -13,6 +13,7 @@ use mq_protocol::cluster::{
 };
 use mq_remoting::routes;
 use mq_runtime::host_port;
+use mq_store::seeded::{self, Bug};
 use tonic::{Request, Response, Status};
 
 use super::context::RequestContext;
@@ -95,11 +96,23 @@ impl KvApi {
             Leader::Remote(channel) => await_forwarded(context, forward(KvClient::new(channel))).await,
             Leader::Local(term) => {
                 let (namespace, key) = (command.namespace.clone(), command.key.clone());
+                let command = if seeded::has(Bug::CompareBeforeProposing) {
+                    self.compare_early(command)
+                } else {
+                    command
+                };
                 let applied: NameKvResult =
                     self.node.propose(term, &Command::Kv(command), context.deadline).await?;
                 change_response(namespace, key, applied)
             }
         }
+    }
+
+    /// Seeded bug: drops a condition that holds now, although another write may be applied first.
+    fn compare_early(&self, command: NameKv) -> NameKv {
+        let name = (command.namespace.clone(), command.key.clone());
+        let revision = self.node.state.read().kv.get(&name).map_or(0, |entry| entry.revision);
+        NameKv { expected: command.expected.filter(|expected| *expected != revision), ..command }
     }
 
     pub(super) async fn put(

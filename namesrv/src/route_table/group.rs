@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use mq_protocol::cluster::name_result::Outcome;
 use mq_protocol::cluster::{NameFull, NameGroupRecord, NameIncrement, NameReport, NameStaging, NameTopic};
+use mq_store::seeded::{self, Bug};
 
 use super::{Change, topic_key};
 
@@ -51,6 +52,7 @@ impl Group {
         }
         let other_leader = record.term == report.term && record.leader_id != report.leader_id;
         let older = (report.term, report.applied_index) < (record.term, record.applied_index);
+        let older = older && !(seeded::has(Bug::StaleRouteAccepted) && report.term != record.term);
         (older || other_leader).then_some(Outcome::Stale)
     }
 

@@ -1,5 +1,6 @@
 //! The retention policy: a pure function that decides which segments to purge.
 
+use mq_store::seeded::{self, Bug};
 use mq_store::{LogIndex, LogOffset};
 
 use crate::config::{DiskSection, RetentionSection, WhenFull};
@@ -85,7 +86,8 @@ fn expired(
     if !in_window && !options.any_hour && input.used_percent < disk.clean_percent {
         return 0;
     }
-    let reserved = retention.file_reserved_s.saturating_mul(1_000);
+    let ms_per_second = if seeded::has(Bug::RetentionSkipsMessages) { 1 } else { 1_000 };
+    let reserved = retention.file_reserved_s.saturating_mul(ms_per_second);
     let old = |segment: &&SealedSegment| segment.store_time.saturating_add(reserved) <= input.due_time;
     input.segments.iter().take_while(old).count()
 }

@@ -6,6 +6,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::message::Relocation;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
+use mq_store::seeded::{self, Bug};
 use mq_store::{LogOffset, WriteBatch};
 
 use super::results::{code_only, rejected, undecodable};
@@ -38,9 +39,11 @@ impl Machine {
             topics::Changed::Deleted(topic) => {
                 effects.topics_changed = true;
                 effects.wake.insert(topic.id);
-                // Drop the topic's units that are not yet published.
-                effects.units.retain(|(queue, ..)| queue.topic_id != topic.id);
-                effects.removed.push((topic.id, topic.incarnation));
+                if !seeded::has(Bug::DeletedTopicVisible) {
+                    // Drop the topic's units that are not yet published.
+                    effects.units.retain(|(queue, ..)| queue.topic_id != topic.id);
+                    effects.removed.push((topic.id, topic.incarnation));
+                }
                 self.deliveries.lock().remove_topic(topic.id, batch);
                 self.dedup.remove_topic(topic.id, batch);
                 self.locks.forget(|key| key.queue.topic_id == topic.id, batch);
