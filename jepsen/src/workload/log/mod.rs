@@ -174,7 +174,7 @@ impl Load {
     }
 }
 
-/// Runs `count` sends and offset queries sequentially. Returns how many sends were acknowledged.
+/// Runs `count` sends, pulls and offset queries sequentially. Returns how many sends were acknowledged.
 pub async fn probe(plan: &Plan, recorder: &Recorder, first_process: u64, count: u64) -> u64 {
     let mut quiet = plan.clone();
     (quiet.senders, quiet.readers, quiet.retries) = (1, 1, false);
