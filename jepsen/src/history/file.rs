@@ -17,12 +17,12 @@ use super::record::{self, Cause, Footer, Header, Kind, Process, Record, SCHEMA};
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
     /// The file cannot be read or written.
-    #[error("{path}: {source}")]
+    #[error("{path}: {error}")]
     Io {
         /// File path.
         path: PathBuf,
         /// Underlying error.
-        source: std::io::Error,
+        error: std::io::Error,
     },
     /// A line is malformed.
     #[error("line {line}: {problem}")]
@@ -70,11 +70,17 @@ pub struct History {
 impl History {
     /// Reads a file; checks the footer's count and checksum, not yet the rules of [`History::operations`].
     pub fn read(path: &Path) -> Result<Self, HistoryError> {
-        let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
+        let (history, damage) = Self::read_prefix(path)?;
+        damage.map_or(Ok(history), Err)
+    }
+
+    /// Reads a file up to its first defect, and returns that too. Fails only if there is no usable header.
+    pub fn read_prefix(path: &Path) -> Result<(Self, Option<HistoryError>), HistoryError> {
+        let io = |error| HistoryError::Io { path: path.to_path_buf(), error };
         let reader = BufReader::new(File::open(path).map_err(io)?);
         let (mut header, mut footer, mut records) = (None, None, Vec::new());
         let mut digest = Sha256::new();
-        for (number, text) in (1u64..).zip(reader.lines()) {
+        let read = (1u64..).zip(reader.lines()).try_for_each(|(number, text)| {
             let text = text.map_err(io)?;
             let wrong = |problem: String| HistoryError::Line { line: number, problem };
             if footer.is_some() {
@@ -90,14 +96,18 @@ impl History {
                     records.push(*record);
                 }
             }
-        }
-        let header = header.ok_or(HistoryError::Line { line: 1, problem: "no header".into() })?;
+            Ok(())
+        });
+        let Some(header) = header else {
+            return Err(read.err().unwrap_or(HistoryError::Line { line: 1, problem: "no header".into() }));
+        };
         if header.schema != SCHEMA {
             let problem = format!("schema {} where {SCHEMA} was expected", header.schema);
             return Err(HistoryError::Line { line: 1, problem });
         }
-        check_footer(footer.as_ref(), records.len(), &hex::encode(digest.finalize()))?;
-        Ok(Self { header, records, footer })
+        let sha256 = hex::encode(digest.finalize());
+        let damage = read.and_then(|()| check_footer(footer.as_ref(), records.len(), &sha256)).err();
+        Ok((Self { header, records, footer }, damage))
     }
 
     /// Validates the records and pairs invocations with completions.
@@ -142,7 +152,7 @@ struct Inner {
 impl Recorder {
     /// Creates the file, which must not exist, and writes the header.
     pub fn create(path: &Path, header: Header) -> Result<Self, HistoryError> {
-        let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
+        let io = |error| HistoryError::Io { path: path.to_path_buf(), error };
         let file = OpenOptions::new().write(true).create_new(true).open(path).map_err(io)?;
         let mut file = BufWriter::new(file);
         let line = line_of(&Line::Header { header: header.clone() }).map_err(io)?;
@@ -189,9 +199,9 @@ impl Recorder {
     }
 
     /// Returns the numbers of invoked and planned sends.
-    pub fn sends(&self) -> (usize, u64) {
+    pub fn sends(&self, is_send: fn(&record::Payload) -> bool) -> (usize, u64) {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && r.op.sent().is_some());
+        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && is_send(&r.op));
         (begun.count(), inner.header.planned_sends)
     }
 
@@ -216,7 +226,7 @@ impl Recorder {
             inner.file.write_all(line.as_bytes())?;
             inner.file.flush()
         });
-        written.map_err(|source| HistoryError::Io { path: inner.path.clone(), source })?;
+        written.map_err(|error| HistoryError::Io { path: inner.path.clone(), error })?;
         Ok(History {
             header: inner.header.clone(),
             records: std::mem::take(&mut inner.records),

@@ -11,6 +11,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::consumers::ConsumerOp;
+use super::meta::MetaOp;
+use super::topics::TopicOp;
+
 /// Version of the line format, in the header.
 pub const SCHEMA: u32 = 1;
 
@@ -113,6 +117,15 @@ pub enum Payload {
     Phase(Phase),
     /// Digests of all members were compared.
     Digest(Digest),
+    /// An operation on the state of a consumer group.
+    #[serde(untagged)]
+    Consumer(ConsumerOp),
+    /// An operation on the name servers.
+    #[serde(untagged)]
+    Meta(MetaOp),
+    /// An operation on a topic's life cycle, deduplication or retention.
+    #[serde(untagged)]
+    Topic(TopicOp),
 }
 
 impl Payload {
@@ -141,6 +154,9 @@ impl Payload {
             Payload::Status(_) => "status",
             Payload::Phase(_) => "phase",
             Payload::Digest(_) => "digest",
+            Payload::Consumer(op) => op.function(),
+            Payload::Meta(op) => op.function(),
+            Payload::Topic(op) => op.function(),
         }
     }
 }

@@ -142,7 +142,7 @@ pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result
     Ok(())
 }
 
-fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
+pub(super) fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
@@ -152,13 +152,13 @@ fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
     Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 
-fn with_deadline<T>(message: T) -> Request<T> {
+pub(super) fn with_deadline<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(REQUEST_TIMEOUT);
     request
 }
 
-fn check(result: Option<&AdminResult>) -> Result<(), RequestError> {
+pub(super) fn check(result: Option<&AdminResult>) -> Result<(), RequestError> {
     match result {
         Some(result) if result.code == OK => Ok(()),
         other => {
@@ -169,7 +169,12 @@ fn check(result: Option<&AdminResult>) -> Result<(), RequestError> {
     }
 }
 
-fn parse_record(record: &QueueRecord) -> PulledRecord {
+/// Accepts `code` as well as success, because it is a result of the request.
+pub(super) fn check_or(result: Option<&AdminResult>, code: v2::Code) -> Result<(), RequestError> {
+    if result.is_some_and(|result| result.code == code as i32) { Ok(()) } else { check(result) }
+}
+
+pub(super) fn parse_record(record: &QueueRecord) -> PulledRecord {
     let (mid, intact) = body::parse(&record.body);
     // The id in the record must match the id in the body.
     let intact = intact && record.message_id == mid;
