@@ -21,6 +21,8 @@ use crate::history::record::{Cause, Delivery};
 
 /// Time for the brokers to publish their ports.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+/// RocketMQ's admin tools wait this long.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pull flags: long polling, and a subscription in the request.
 const PULL_FLAGS: u32 = 2 | 4;
 
@@ -223,6 +225,8 @@ impl RemotingConsumer {
         accepted: &[i32],
     ) -> Result<Frame, RequestError> {
         self.sequence += 1;
+        let is_admin = request.code == request::INVOKE_BROKER_TO_RESET_OFFSET;
+        client.timeout = if is_admin { ADMIN_TIMEOUT } else { REQUEST_TIMEOUT };
         let request = Frame { opaque: self.sequence, ..request };
         client.send_bytes(&codec::encode(&request).map_err(RequestError::connect)?).await.map_err(broken)?;
         if request.one_way {
@@ -249,10 +253,8 @@ fn classify(Frame { code, remark: msg, .. }: Frame) -> RequestError {
 }
 
 fn broken(error: io::Error) -> RequestError {
-    match error.kind() {
-        io::ErrorKind::TimedOut => RequestError::timed_out(),
-        _ => RequestError::Unknown(Cause { code: "closed".into(), msg: error.to_string() }),
-    }
+    let code = if error.kind() == io::ErrorKind::TimedOut { "deadline" } else { "closed" };
+    RequestError::Unknown(Cause { code: code.into(), msg: error.to_string() })
 }
 
 /// Describes an unreadable successful response. Its numeric code makes it an `unexpected-response`.

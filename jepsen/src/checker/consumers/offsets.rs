@@ -22,8 +22,6 @@ use crate::history::consumers::{ConsumerOp, Update};
 use crate::history::record::Payload;
 use crate::history::{History, Operation, Outcome, queues};
 
-/// A broker repeats a remoting request for at most 12 s.
-const REPEAT_NS: u64 = nanos(Duration::from_secs(15));
 /// A push consumer stays in its group for 6 s after its connection closes.
 const MEMBER_NS: u64 = nanos(Duration::from_secs(5));
 const RESETS_MIN: usize = 2;
@@ -162,7 +160,8 @@ impl<'a> Register<'a> {
                 None if offset == 0 => 0,
                 None => return None,
                 Some(write) if repeats && write.is_acknowledged() => end(write.op),
-                Some(_) if repeats => end(first).saturating_add(REPEAT_NS),
+                // The repetition may be delayed like any request with an unknown outcome.
+                Some(_) if repeats => u64::MAX,
                 Some(_) => end(first),
             };
             let records = vec![first.invoked, last.invoked];
