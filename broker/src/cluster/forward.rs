@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A request is retried only if the previous attempt certainly had no effect, or if it is idempotent.
 //! - Once an attempt has had an unknown outcome, the request is never reported as not applied.
+//! - A request with a [`TermFence`] takes effect at most once per term, and never after it has succeeded.
 //! - A forwarded request is not forwarded again.
 
 use std::sync::Arc;
@@ -17,8 +18,10 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 
 use super::legacy::LegacyPeers;
-use crate::model::{BrokerError, Error, Forwarding, Outcome, Principal, RequestContext, Result};
+use crate::model::{BrokerError, Error, Forwarding, Outcome, Principal, RequestContext, Result, TermFence};
 
+/// Header of a request with a [`TermFence`]: the term of the leader that it is forwarded to.
+pub(crate) const TERM_HEADER: &str = "x-mq-term";
 /// Delay between attempts, unless leadership changes first.
 const BACKOFF: Duration = Duration::from_millis(30);
 /// How long to wait for the response of a leader that has been replaced.
@@ -97,17 +100,24 @@ impl Forwarder {
         local: impl Fn(Term) -> F,
         on_failure: impl Fn(),
     ) -> Result<R::Response> {
-        let give_up = cx.respond_by().min(Instant::now() + self.leader_wait);
+        // The relay sends other remoting requests through here twice.
+        let waits = if cx.fence == TermFence::On { 2 } else { 1 };
+        let give_up = cx.respond_by().min(Instant::now() + waits * self.leader_wait);
         let mut attempts = Attempts::default();
         loop {
             let current = leadership.borrow_and_update().clone();
-            let result = if current.me && current.ready {
+            let is_spent = cx.fence != TermFence::Off && attempts.unknown_term >= Some(current.term);
+            let result = if matches!(cx.fence, TermFence::Forwarded(term) if term < current.term) {
+                return Err(attempts.redirect(&current));
+            } else if is_spent {
+                Err(BrokerError::NotLeader { leader: None }.into())
+            } else if current.me && current.ready {
                 local(current.term).await
             } else if !current.me && cx.forwarding != Forwarding::Allowed {
                 return Err(attempts.redirect(&current));
             } else if let Some(leader) = current.leader.as_ref().filter(|_| !current.me) {
                 // Boxed to keep the futures of locally executed requests small.
-                Box::pin(self.send_to_leader(cx, leader, &leadership, request)).await
+                Box::pin(self.send_to_leader(cx, (leader, current.term), &leadership, request)).await
             } else {
                 Err(BrokerError::NotLeader { leader: None }.into())
             };
@@ -124,6 +134,9 @@ impl Forwarder {
                 }
                 Err(error) => error,
             };
+            if error.outcome == Outcome::Unknown {
+                attempts.unknown_term = Some(current.term);
+            }
             let error = attempts.retry(error, R::IDEMPOTENT)?;
             if Instant::now() + BACKOFF >= give_up {
                 return Err(error);
@@ -138,13 +151,16 @@ impl Forwarder {
     async fn send_to_leader<R: Operation>(
         &self,
         cx: &RequestContext,
-        leader: &LeaderInfo,
+        (leader, term): (&LeaderInfo, Term),
         leadership: &watch::Receiver<Leadership>,
         request: &R,
     ) -> Result<R::Response> {
         let unknown = |reason| Err(BrokerError::Unknown { reason }.into());
         let not_sent = || Err(BrokerError::NotLeader { leader: Some(leader.clone()) }.into());
-        let Ok(peer) = self.peer(Some(cx), &leader.api_address) else { return not_sent() };
+        let Ok(mut peer) = self.peer(Some(cx), &leader.api_address) else { return not_sent() };
+        if cx.fence != TermFence::Off {
+            peer.metadata.insert(TERM_HEADER, term.0.into());
+        }
         let mut response = std::pin::pin!(request.send(peer));
         let result = tokio::select! {
             biased;
@@ -219,6 +235,8 @@ impl Forwarder {
 #[derive(Default)]
 struct Attempts {
     unknown: Option<Error>,
+    /// The term of the last such attempt.
+    unknown_term: Option<Term>,
 }
 
 impl Attempts {

@@ -2,9 +2,11 @@
 
 use mq_node::listener::{Peer, Port};
 use mq_protocol::headers::{self, parse_timeout};
+use mq_store::Term;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::model::{ClientInfo, Error, Forwarding, InvalidRequest, Principal, RequestContext};
+use crate::cluster::forward::TERM_HEADER;
+use crate::model::{ClientInfo, Error, Forwarding, InvalidRequest, Principal, RequestContext, TermFence};
 
 /// Header values that are stored or echoed are truncated to this many bytes.
 const TEXT_MAX: usize = 64;
@@ -36,6 +38,9 @@ pub(super) fn parse<T>(request: &tonic::Request<T>) -> Result<RequestContext, In
     let mut cx = RequestContext::new(client, timeout.transpose()?);
     if let Some(node) = text(headers::FORWARDED).filter(|_| peer.is_some_and(|peer| peer.port == Port::Api)) {
         cx.forwarding = Forwarding::AlreadyForwarded(node.to_owned());
+        if let Some(term) = text(TERM_HEADER).and_then(|term| term.parse().ok()) {
+            cx.fence = TermFence::Forwarded(Term(term));
+        }
         cx.client.address =
             text(headers::CLIENT_ADDRESS).and_then(|address| address.parse().ok()).or(cx.client.address);
         let user = metadata
@@ -73,6 +78,7 @@ mod tests {
         };
         let mut request = tonic::Request::new(());
         *request.metadata_mut() = Forwarder::new("b2".into(), Duration::ZERO).metadata(&cx);
+        request.metadata_mut().insert(TERM_HEADER, 7.into());
         request.extensions_mut().insert(Peer { address: "10.0.0.2:2".parse().expect("address"), port });
         parse(&request).expect("valid headers")
     }
@@ -81,6 +87,7 @@ mod tests {
     fn forwarding_carries_the_address_and_the_principal() {
         let cx = forwarded(Port::Api, String::new());
         assert_eq!(cx.forwarded_by(), Some("b2"));
+        assert_eq!(cx.fence, TermFence::Forwarded(Term(7)));
         assert_eq!(
             (cx.client.address, cx.principal),
             ("10.0.0.9:9".parse().ok(), Principal::User("用户".into()))
@@ -90,7 +97,7 @@ mod tests {
     #[test]
     fn client_cannot_impersonate_a_node() {
         let cx = forwarded(Port::Client, String::new());
-        assert_eq!(cx.forwarding, Forwarding::Allowed);
+        assert_eq!((cx.forwarding, cx.fence), (Forwarding::Allowed, TermFence::Off));
         assert_eq!((cx.client.address, cx.principal), ("10.0.0.2:2".parse().ok(), Principal::Anonymous));
     }
 

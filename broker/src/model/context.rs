@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use mq_node::listener::Connection;
+use mq_store::Term;
 
 use super::InvalidRequest;
 
@@ -48,6 +49,19 @@ pub enum Forwarding {
     AlreadyForwarded(String),
 }
 
+/// Protects a request that may be repeated, but would undo later requests if a copy took effect after its response.
+///
+/// A copy can outlive a broken connection. Each is therefore valid in one term only, and no term gets a second one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TermFence {
+    /// The request needs no fence.
+    Off,
+    /// The request came from a client.
+    On,
+    /// Another node forwarded the request to the leader of this term.
+    Forwarded(Term),
+}
+
 /// Everything that the service needs to know about a request apart from its payload.
 #[derive(Debug, Clone)]
 pub struct RequestContext {
@@ -61,6 +75,8 @@ pub struct RequestContext {
     pub explicit_deadline: bool,
     /// Whether the request may be forwarded.
     pub forwarding: Forwarding,
+    /// Limits the terms in which the request is executed.
+    pub fence: TermFence,
 }
 
 impl RequestContext {
@@ -72,6 +88,7 @@ impl RequestContext {
             deadline: Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT).min(TIMEOUT_MAX),
             explicit_deadline: timeout.is_some(),
             forwarding: Forwarding::Allowed,
+            fence: TermFence::Off,
         }
     }
 

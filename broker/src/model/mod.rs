@@ -8,7 +8,7 @@ mod invalid;
 mod message;
 mod status;
 
-pub use context::{ClientInfo, Forwarding, Principal, RequestContext};
+pub use context::{ClientInfo, Forwarding, Principal, RequestContext, TermFence};
 pub use error::BrokerError;
 pub(crate) use error::HANDLE_EXPIRED;
 pub use invalid::InvalidRequest;

@@ -10,12 +10,13 @@ use super::routing::Target;
 use super::{BrokerService, traced};
 use crate::cluster::forward::Operation as _;
 use crate::group::BrokerGroup;
-use crate::model::{BrokerError, Forwarding, Outcome, RemotingRequest, RequestContext, Result};
+use crate::model::{BrokerError, Forwarding, Outcome, RemotingRequest, RequestContext, Result, TermFence};
 
 impl BrokerService {
     /// Runs `execute` if this node leads the broker group, and otherwise forwards the request. Returns the encoded response.
     ///
-    /// A request is repeated after an unknown outcome, so `execute` must be idempotent.
+    /// A request is repeated after an unknown outcome, so `execute` must be idempotent. If it overwrites state, the
+    /// request also needs a [`TermFence`].
     pub(crate) async fn relay<F: Future<Output = Result<Bytes>> + Send>(
         &self,
         cx: &RequestContext,
@@ -40,6 +41,7 @@ impl BrokerService {
                 Err(error)
                     if matches!(error.outcome, Outcome::NoLeader | Outcome::Unknown)
                         && cx.forwarding == Forwarding::Allowed
+                        && cx.fence == TermFence::Off
                         && Instant::now() < cx.respond_by() =>
                 {
                     let unknown = error.outcome == Outcome::Unknown;

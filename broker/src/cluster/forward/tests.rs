@@ -100,3 +100,39 @@ async fn invalid_handle_is_final() {
 async fn non_idempotent_request_is_not_retried_after_an_unknown_outcome() {
     assert_eq!(code::<false>(&[unknown(), Ok(vec![])]).await, ErrorCode::ProxyTimeout);
 }
+
+/// Returns the result of a fenced request whose first attempt, in term 2, has an unknown outcome, and the number of
+/// attempts. The leader's term is `later` from then on.
+async fn fenced(fence: TermFence, me: bool, later: u64) -> (Result<Batch>, usize) {
+    // Only a request without a later term waits that long.
+    let leader_wait = Duration::from_millis(if later == 2 { 50 } else { 1_000 });
+    let forwarder = Forwarder::new("b1".to_owned(), leader_wait);
+    let leader = Some(LeaderInfo { api_address: "127.0.0.1:1".to_owned(), ..LeaderInfo::default() });
+    let (sender, leadership) = watch::channel(Leadership { me, ready: me, leader, term: Term(2) });
+    let request = Scripted::<true> { results: vec![unknown(), Ok(vec![])], attempts: Arc::default() };
+    let cx = RequestContext { fence, ..RequestContext::new(ClientInfo::default(), None) };
+    let elect = || {
+        sender.send_if_modified(|now| std::mem::replace(&mut now.term, Term(later)) != now.term);
+    };
+    let result = forwarder.on_leader(&cx, leadership, &request, async |_| request.next(), elect).await;
+    (result, request.attempts.load(Ordering::Relaxed))
+}
+
+/// The first attempt could otherwise arrive after the second has succeeded.
+#[tokio::test]
+async fn fenced_request_is_repeated_only_in_a_later_term() {
+    for me in [true, false] {
+        let (result, attempts) = fenced(TermFence::On, me, 2).await;
+        assert_eq!((result.expect_err("not repeated").outcome, attempts), (Outcome::Unknown, 1));
+        let (result, attempts) = fenced(TermFence::On, me, 3).await;
+        assert_eq!((result.is_ok(), attempts), (true, 2));
+    }
+}
+
+#[tokio::test]
+async fn leader_rejects_a_fenced_request_of_an_earlier_term() {
+    let (result, attempts) = fenced(TermFence::Forwarded(Term(1)), true, 2).await;
+    assert_eq!((result.expect_err("stale").outcome, attempts), (Outcome::NoLeader, 0));
+    let (result, attempts) = fenced(TermFence::Forwarded(Term(2)), true, 3).await;
+    assert_eq!((result.expect_err("not repeated").outcome, attempts), (Outcome::Unknown, 1));
+}

@@ -10,7 +10,7 @@ use mq_store::Term;
 
 use super::{Failure, Port, RemotingFrontend, Result, execute};
 use crate::group::BrokerGroup;
-use crate::model::{self, RemotingRequest, RequestContext};
+use crate::model::{self, RemotingRequest, RequestContext, TermFence};
 use crate::service::{AdminService, BrokerService};
 
 /// Requests carry no deadline. Producers and consumers wait for 3 s.
@@ -57,6 +57,23 @@ pub(super) fn timeout(request: &Frame) -> Duration {
     }
 }
 
+/// Returns whether a late copy of a request would undo the requests that followed it.
+fn overwrites(request: &Frame) -> bool {
+    matches!(
+        request.code,
+        request::UPDATE_CONSUMER_OFFSET
+            | request::INVOKE_BROKER_TO_RESET_OFFSET
+            | request::CLONE_GROUP_OFFSET
+            | request::LOCK_BATCH_MQ
+            | request::UPDATE_AND_CREATE_TOPIC
+            | request::UPDATE_AND_CREATE_TOPIC_LIST
+            | request::DELETE_TOPIC_IN_BROKER
+            | request::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP
+            | request::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
+            | request::DELETE_SUBSCRIPTIONGROUP
+    )
+}
+
 impl Call {
     pub(super) fn new(
         frontend: Arc<RemotingFrontend>,
@@ -98,12 +115,16 @@ impl Call {
             address: self.port.address.clone(),
             store_host: self.store_host().to_string(),
         };
-        let response = self.relay(&request).await?;
+        let fenced =
+            overwrites(&self.request).then(|| RequestContext { fence: TermFence::On, ..self.cx.clone() });
+        let response = self.relay(fenced.as_ref().unwrap_or(&self.cx), &request).await?;
         Ok(codec::decode(response)
             .map_err(|error| Rejection::new(response::SYSTEM_ERROR, error.to_string()))?)
     }
 
-    pub(super) async fn relay(&self, request: &RemotingRequest) -> model::Result<Bytes> {
+    /// Takes the request to the leader with the context `cx`. The handler's own context has no fence, because it may be
+    /// used with other broker groups.
+    pub(super) async fn relay(&self, cx: &RequestContext, request: &RemotingRequest) -> model::Result<Bytes> {
         let local = |group, term| async move {
             let response = match Box::pin(execute(self, Leader { group: &group, term })).await {
                 Ok(response) => response,
@@ -114,6 +135,6 @@ impl Call {
             Ok(codec::encode(&response)
                 .map_err(|error| model::BrokerError::Internal { detail: detail(error) })?)
         };
-        self.service().relay(&self.cx, request, local).await
+        self.service().relay(cx, request, local).await
     }
 }

@@ -30,7 +30,7 @@ use parking_lot::RwLock;
 
 use self::call::{Call, Leader};
 use self::failure::{Failure, Result};
-use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext};
+use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext, TermFence};
 use crate::service::AdminService;
 use crate::service::sessions::Session;
 
@@ -81,7 +81,8 @@ impl RemotingFrontend {
         let address = request.address.clone();
         let store_host = request.store_host.parse().unwrap_or(SocketAddr::from(([0; 4], 0)));
         let port = Arc::new(Port { broker_group: request.broker_group.clone(), address, store_host });
-        Call::new(Arc::clone(self), port, frame, cx.clone()).relay(&request).await
+        let unfenced = RequestContext { fence: TermFence::Off, ..cx.clone() };
+        Call::new(Arc::clone(self), port, frame, unfenced).relay(cx, &request).await
     }
 }
 
