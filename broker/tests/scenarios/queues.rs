@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::support::{Client, OK, admin, leader, message, put_topic, wait_until};
 use mq_broker::config::Config;
-use mq_protocol::cluster::{QueueOffsetsRequest, ReadQueueRequest, ReadQueueResponse};
+use mq_protocol::cluster::{DeleteTopicRequest, QueueOffsetsRequest, ReadQueueRequest, ReadQueueResponse};
 use mq_protocol::message::Record;
 use mq_protocol::v2;
 
@@ -103,5 +103,32 @@ async fn missing_offsets_queues_and_topics_are_distinguished() {
     assert_eq!(queues.iter().map(|queue| queue.max_offset).sum::<u64>(), 12);
     assert_eq!((queues.len(), offsets.last_store_times.len()), (4, 4));
     assert!(offsets.last_store_times.iter().all(|time| *time > 1_000_000_000_000), "each holds a message");
+    crate::support::stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_that_is_being_deleted_never_looks_empty() {
+    let (_env, configs, brokers) = crate::support::started(1).await;
+    let (config, client) = (&configs[0], Client::for_node(&configs[0]));
+    for _ in 0..20 {
+        put_topic(config, "t", v2::MessageType::Normal).await;
+        for _ in 0..4 {
+            client.store(message("t", "body")).await;
+        }
+        let read_until_deleted = |_| async {
+            let mut admin = admin(config);
+            loop {
+                let request = QueueOffsetsRequest { topic: "t".into(), local: true, ..Default::default() };
+                let response = admin.queue_offsets(request).await.expect("a response").into_inner();
+                let Some(topic) = response.topic else { return response.result.map(|result| result.code) };
+                assert_eq!(topic.queue_info.iter().map(|queue| queue.max_offset).sum::<u64>(), 4);
+            }
+        };
+        let readers = futures::future::join_all((0..8).map(read_until_deleted));
+        let request = DeleteTopicRequest { name: "t".into(), ..Default::default() };
+        let delete = async { admin(config).delete_topic(request).await.expect("a response") };
+        let (codes, _) = tokio::join!(readers, delete);
+        assert_eq!(codes, [Some(v2::Code::TopicNotFound as i32); 8]);
+    }
     crate::support::stop(brokers).await;
 }

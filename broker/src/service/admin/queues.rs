@@ -66,7 +66,7 @@ async fn read_queue(
         0 => RECORDS_MAX,
         max => RECORDS_MAX.min(max as usize),
     };
-    let (page, stored) = read_records(view, id, request.from, limit).await?;
+    let (page, stored) = read_existing(view, &topic, id, request.from, limit).await?;
     let records = queue_records(service, stored.into_iter().zip(page.first..).collect(), request.raw).await?;
     Ok(ReadQueueResponse {
         result: Some(ok(false)),
@@ -93,7 +93,7 @@ pub(super) async fn queue_offsets(
     for queue in 0..topic.queues {
         let id = QueueId::new(topic.id, topic.incarnation, queue);
         let (_, next) = view.queue_range(id);
-        let (page, stored) = read_records(view, id, next.saturating_sub(1), 1).await?;
+        let (page, stored) = read_existing(view, &topic, id, next.saturating_sub(1), 1).await?;
         last_store_times.push(stored.first().map_or(0, |stored| stored.store_time));
         info.queue_info.push(QueueInfo { queue, min_offset: page.min, max_offset: page.max });
     }
@@ -108,6 +108,28 @@ pub(super) async fn queue_offsets(
 
 fn find_topic(view: &StateView, namespace: &str, name: &str) -> Result<Arc<Topic>, BrokerError> {
     view.topic(namespace, name).ok_or_else(|| BrokerError::UnknownTopic { topic: name.to_owned() })
+}
+
+/// Returns whether this incarnation of a topic still exists. Its queues look empty once it is deleted, which happens
+/// after it leaves the catalog, so what was read before a positive result is complete.
+pub(super) fn still_exists(view: &StateView, topic: &Topic) -> bool {
+    view.topic(&topic.namespace, &topic.name).is_some_and(|now| now.incarnation == topic.incarnation)
+}
+
+/// Like [`read_records`], but fails if the topic was deleted during the read.
+async fn read_existing(
+    view: &StateView,
+    topic: &Topic,
+    id: QueueId,
+    from: u64,
+    limit: usize,
+) -> Result<(Page, Vec<StoredMessage>), BrokerError> {
+    let read = read_records(view, id, from, limit).await;
+    if still_exists(view, topic) {
+        read
+    } else {
+        Err(BrokerError::UnknownTopic { topic: topic.name.clone() })
+    }
 }
 
 /// Consecutive ConsumeQueue units, with the queue's range at the time of the read.

@@ -11,6 +11,7 @@ use mq_protocol::feature_level::TOPIC_PLACEMENT;
 use mq_protocol::topic_type::{self, MIXED, takes_fifo};
 use mq_store::{QueueId, Term};
 
+use super::queues::still_exists;
 use super::{AdminService, admin_result, ok};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
@@ -71,14 +72,16 @@ impl AdminService {
     ) -> Result<ListTopicsResponse> {
         let result = self.read(cx, &request.group, false, request, |group, _| async move {
             let view = &group.open()?.view;
-            let mut topics: Vec<_> = view.topics().into_iter().map(|topic| topic_info(&topic)).collect();
-            for topic in topics.iter_mut().filter(|_| request.with_queues) {
-                for queue in 0..topic.queues {
+            let topics = view.topics().into_iter().filter_map(|topic| {
+                let mut info = topic_info(&topic);
+                for queue in (0..topic.queues).filter(|_| request.with_queues) {
                     let (min_offset, max_offset) =
                         view.queue_range(QueueId::new(topic.id, topic.incarnation, queue));
-                    topic.queue_info.push(QueueInfo { queue, min_offset, max_offset });
+                    info.queue_info.push(QueueInfo { queue, min_offset, max_offset });
                 }
-            }
+                still_exists(view, &topic).then_some(info)
+            });
+            let topics = topics.collect();
             Ok(ListTopicsResponse { result: Some(ok(false)), topics })
         });
         result.await
