@@ -9,9 +9,10 @@ use mq_protocol::feature_level::from_wire;
 use mq_runtime::random::Random;
 use mq_store::seeded::{self, Bug};
 
-use crate::config::{GroupConfig, NodeId};
+use crate::config::{GroupConfig, NodeId, Role};
 use crate::endpoint::Endpoint;
 use crate::error::IdentityMismatch;
+use crate::membership::codec::role_to_wire;
 use crate::network::local::Uuid;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,6 +40,15 @@ enum Decision {
     Reject(&'static str, String, String),
 }
 
+/// Formats the parts of a member list that must be equal on all founding members.
+fn describe(list: &[wire::Member]) -> String {
+    let one = |member: &wire::Member| {
+        let role = if member.role == role_to_wire(Role::Witness) { " as witness" } else { "" };
+        format!("{} at {}{role}", member.node, member.raft_address)
+    };
+    format!("[{}]", list.iter().map(one).collect::<Vec<_>>().join(", "))
+}
+
 /// Decides the next step. `own` is this member's group UUID, `first` whether it is first in the list.
 fn decide(own: Option<&str>, first: bool, list: &[wire::Member], responses: &Responses) -> Decision {
     let mut missing = Vec::new();
@@ -61,12 +71,12 @@ fn decide(own: Option<&str>, first: bool, list: &[wire::Member], responses: &Res
                 None => Decision::Reject(
                     "identity",
                     format!("the member of {theirs} that {name} knows"),
-                    "an emptied data directory".to_owned(),
+                    "an emptied data directory (a new member needs `join`)".to_owned(),
                 ),
             };
         }
         if response.members != list {
-            missing.push(format!("{name} (has a different member list)"));
+            missing.push(format!("{name} (has a different member list: {})", describe(&response.members)));
         }
         known = known.or(uuid);
     }
@@ -268,10 +278,14 @@ mod tests {
 
     #[test]
     fn mismatched_member_list_blocks_bootstrap() {
-        let other = wire::ProbeResponse { members: list()[..2].to_vec(), ..empty(None).expect("response") };
+        let mut members = list()[..2].to_vec();
+        (members[0].raft_address, members[1].raft_address) = ("h1:1".to_owned(), "h2:1".to_owned());
+        members[1].role = role_to_wire(Role::Witness);
+        let other = wire::ProbeResponse { members, ..empty(None).expect("response") };
         let responses = BTreeMap::from([(2, Ok(other)), (3, empty(None))]);
         let decision = decide(None, true, &list(), &responses);
-        assert_eq!(decision, Decision::Wait("b2 (has a different member list)".to_owned()));
+        let reason = "b2 (has a different member list: [b1 at h1:1, b2 at h2:1 as witness])";
+        assert_eq!(decision, Decision::Wait(reason.to_owned()));
     }
 
     #[test]
