@@ -93,8 +93,8 @@ pub struct Limits {
     /// Default 400; range 0 to 10,000.
     pub leader_wait_ms: u64,
     /// Minimum free space on the data directory's file system, in bytes. Below it writes are rejected; below
-    /// half of it this node also rejects log entries from the leader. Witnesses leave twice as much free, and at least
-    /// 10 % of the file system or 2 GiB. Default 16 MiB; 0 disables the check.
+    /// half of it this node also rejects log entries from the leader. Witnesses stop growing at four times as
+    /// much, or earlier on a large file system. Default 16 MiB; 0 disables the check.
     pub free_bytes_min: u64,
 }
 
@@ -269,8 +269,11 @@ impl BrokerSection {
             .or_else(|(key, problem)| invalid(key, problem))?;
         for (index, group) in self.group.iter().enumerate() {
             let key = |field| format!("broker.group[{index}].{field}");
-            if group.name == GROUP {
-                invalid(key("name"), format!("`{GROUP}` is the name servers' own group"))?;
+            if [GROUP, "tls", "LOCK"].contains(&group.name.as_str()) {
+                invalid(
+                    key("name"),
+                    format!("a name server uses `{}` in its data directory itself", group.name),
+                )?;
             }
             if !group.has_witness(node) {
                 invalid(

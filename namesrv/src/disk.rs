@@ -77,15 +77,22 @@ impl CapacityCheck for DiskSpace {
 #[derive(Debug)]
 pub struct WitnessSpace(pub Arc<DiskSpace>);
 
+impl WitnessSpace {
+    /// Checks that the reserve divided by `divisor` is free.
+    fn check(&self, divisor: u64) -> Result<(), CapacityExceeded> {
+        let DiskSpace { available, size, free_bytes_min } = &*self.0;
+        let share = (size.load(Ordering::Relaxed) / 10).min(WITNESS_RESERVE_MAX);
+        let reserve = if *free_bytes_min == 0 { 0 } else { share.max(free_bytes_min.saturating_mul(4)) };
+        CapacityExceeded::unless_free(reserve / divisor, available.load(Ordering::Relaxed))
+    }
+}
+
 impl CapacityCheck for WitnessSpace {
     fn propose(&self) -> Result<(), CapacityExceeded> {
-        self.append()
+        self.check(1)
     }
 
     fn append(&self) -> Result<(), CapacityExceeded> {
-        let DiskSpace { available, size, free_bytes_min } = &*self.0;
-        let share = (size.load(Ordering::Relaxed) / 10).min(WITNESS_RESERVE_MAX);
-        let reserve = if *free_bytes_min == 0 { 0 } else { share.max(free_bytes_min.saturating_mul(2)) };
-        CapacityExceeded::unless_free(reserve, available.load(Ordering::Relaxed))
+        self.check(2)
     }
 }

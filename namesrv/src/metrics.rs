@@ -13,6 +13,11 @@ struct Code {
     code: i32,
 }
 
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct Group {
+    group: String,
+}
+
 /// Counters and gauges; clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct NameMetrics {
@@ -30,6 +35,7 @@ pub struct NameMetrics {
     lost_groups: Gauge,
     topics: Gauge,
     contact_age_ms: Gauge,
+    witness_log_bytes: Family<Group, Gauge>,
 }
 
 impl NameMetrics {
@@ -41,6 +47,11 @@ impl NameMetrics {
         ] {
             registry.register(name, help, counter.clone());
         }
+        registry.register(
+            "raftmq_name_witness_log_bytes",
+            "Bytes of the log of a witness on this name server",
+            self.witness_log_bytes.clone(),
+        );
         let mut add = |name: &str, help: &str, gauge: &Gauge| registry.register(name, help, gauge.clone());
         add("raftmq_name_feature_level", "Feature level of the name server group", &self.feature_level);
         add(
@@ -90,6 +101,10 @@ impl NameMetrics {
         self.applied.set(to_i64(status.applied.map_or(0, |index| index.0)));
         self.committed.set(to_i64(status.committed.map_or(0, |index| index.0)));
         self.contact_age_ms.set(node.contact.age_ms(node.now_ms()).map_or(-1, to_i64));
+        for status in node.witnesses.all().iter().map(mq_raft::RaftGroup::status) {
+            let bytes = status.log_end.0.saturating_sub(status.log_start.0);
+            self.witness_log_bytes.get_or_create(&Group { group: status.group }).set(to_i64(bytes));
+        }
         let tables = node.state.read();
         self.groups.set(to_i64(tables.table.groups().count() as u64));
         self.lost_groups

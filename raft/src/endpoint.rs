@@ -44,7 +44,7 @@ pub(crate) struct Endpoint {
     pub presence: Arc<Presence>,
     pub corruption: Arc<Corruption>,
     pub vote_guard: VoteGuard,
-    /// Members that reported that they must not lead.
+    /// Members that reported that they must not lead, and witnesses that are low on space.
     pub ineligible: Mutex<BTreeSet<NodeId>>,
     pub append_stall: Duration,
     pub append_window: usize,

@@ -88,6 +88,23 @@ fn a_broker_hosts_the_witness_of_one_group_and_the_data_of_another() {
     wait_until("the start logs a warning", || warnings() > before);
 }
 
+#[test]
+fn a_broker_is_not_replaced_by_a_second_witness() {
+    let cluster = Cluster::builder().pair().start();
+    let (raft, api) = (cluster.address("n2", "raft"), cluster.address("n2", "api"));
+    let member = format!("{{ node = \"n2\", raft = \"{raft}\", api = \"{api}\", witness = true }}");
+    cluster.edit_config("n2", |config| {
+        let config = config.replacen("join = false", "join = true", 1);
+        format!("{config}\n[[broker.group]]\nname = \"broker-a\"\nmembers = [{member}]\n")
+    });
+    cluster.restart("n2");
+    let replace = format!("replaceMember --brokerName broker-a --old b2 --node n2 --raftAddr {raft}");
+    cluster.admin(&replace).exits(5, "2 of 3 voters would be witnesses; the limit is 1");
+    let list = cluster.admin("memberList --brokerName broker-a").json();
+    assert_eq!(crate::array(&list["members"]).len(), 3, "{list}");
+    assert_eq!(voters(&cluster), ["b1:data", "b2:data", "n3:witness"]);
+}
+
 /// Returns the bytes of the files under `dir`. Files may disappear meanwhile.
 fn size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();

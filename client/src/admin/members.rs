@@ -212,6 +212,7 @@ impl Admin {
                 // If an earlier run already removed the old member, only the promotion can be missing.
                 let voter = *voter.get_or_insert(known.is_none_or(|old| old.voter));
                 let next = replacement.next_step(&status, voter);
+                self.reject_excess_witness(group, &status, old, &next).await?;
                 match &next {
                     Step::Add if known.is_none() => {
                         return Err(AdminError::NotFound(status_cause(
@@ -257,6 +258,27 @@ impl Admin {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Removes the new learner and fails if the replacement would end with too many witnesses. Its role is known only
+    /// once it is added.
+    async fn reject_excess_witness(
+        &self,
+        group: &MemberGroup,
+        status: &GroupStatus,
+        old: u64,
+        next: &Step,
+    ) -> Result<(), AdminError> {
+        let (&Step::Promote(new) | &Step::Wait { id: new, .. }) = next else { return Ok(()) };
+        let voters =
+            || status.members.iter().filter(|one| one.node_id == new || (one.voter && one.node_id != old));
+        let (witnesses, voters) = (voters().filter(|member| member.is_witness()).count(), voters().count());
+        if witnesses <= voters / 2 {
+            return Ok(());
+        }
+        self.remove_member(group, new).await?;
+        let text = format!("{witnesses} of {voters} voters would be witnesses; the limit is {}", voters / 2);
+        Err(AdminError::Refused(status_cause(mq_protocol::v2::Code::PreconditionFailed as i32, &text)))
     }
 
     /// Deletes a broker group's registration and routes from the name servers. No messages are deleted, and a

@@ -176,7 +176,6 @@ impl Admin {
         GroupView { name: name.to_owned(), members: futures::future::join_all(requests).await }
     }
 
-    /// Returns the status of the name server group, or `None` if no name server is configured.
     async fn member_status(
         &self,
         member: &MemberStatus,
@@ -192,6 +191,7 @@ impl Admin {
         Ok(Vec::from_iter(self.request_node(address, MEMBER_TIMEOUT, request, list).await?.group))
     }
 
+    /// Returns the status of the name server group, or `None` if no name server is configured.
     pub(crate) async fn name_group(&self) -> Option<GroupView> {
         let servers = self.core.name_servers();
         if servers.is_empty() {

@@ -27,6 +27,9 @@ impl RaftGroup {
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
         self.inner.cx.endpoint.capacity.get().map_or(Ok(()), |capacity| capacity.propose())?;
+        if let Some(running) = self.inner.cx.running().filter(|_| self.inner.cx.leadership.borrow().ready) {
+            crate::witness::check_space(&self.inner.cx.endpoint, &running)?;
+        }
         self.propose_ignoring_capacity(term, items, deadline).await
     }
 

@@ -230,7 +230,9 @@ impl RaftGroup {
         if let Some(reason) = inner.cx.endpoint.corruption.waiting_for().filter(|_| !is_follower) {
             view.waiting_for = reason;
         }
-        if let Some(reason) = crate::witness::waiting_for_space(cx).filter(|_| view.waiting_for.is_empty()) {
+        if let Some(reason) =
+            crate::witness::waiting_for_space(&cx.endpoint).filter(|_| view.waiting_for.is_empty())
+        {
             view.waiting_for = reason;
         }
         view.uncommitted_bytes = inner.uncommitted.bytes();

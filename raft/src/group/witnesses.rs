@@ -33,7 +33,7 @@ pub struct WitnessHost<'a> {
     pub timers: Timers,
     /// The Raft port.
     pub transport: &'a Arc<Transport>,
-    /// `on_fatal` is not called for corruption, which stops only the affected witness.
+    /// `on_fatal` is not called for corruption or a lost directory, which stop only the affected witness.
     pub deps: Deps,
     /// Stops the witnesses from filling the host's disk.
     pub capacity: Arc<dyn CapacityCheck>,
@@ -54,7 +54,9 @@ impl Witnesses {
     pub async fn start(&self, groups: &[GroupSection], host: WitnessHost<'_>) -> Result<(), StartError> {
         let on_fatal = host.deps.on_fatal.clone();
         let on_fatal = Arc::new(move |fatal: Fatal| match fatal.exit() {
-            Exit::Damage => tracing::error!(group = fatal.group(), %fatal, "witness stopped; replace it"),
+            Exit::Damage | Exit::Identity => {
+                tracing::error!(group = fatal.group(), %fatal, "witness stopped; replace it")
+            }
             _ => on_fatal(fatal),
         });
         let deps = Deps { on_fatal, ..host.deps.clone() };

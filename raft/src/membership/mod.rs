@@ -214,6 +214,11 @@ impl Reconfiguration<'_> {
     pub(crate) async fn step(&self, step: Step, deadline: Instant) -> Result<LogIndex, MemberError> {
         let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
         let members = view.validate(step.clone())?;
+        if let Step::Promote(id) = step
+            && witness::count(&members) > 0
+        {
+            LeaderView { lag: witness::promotion_lag(&running.log, view.lag), ..view }.check_target(id)?;
+        }
         tracing::info!(group = %self.cx.config.group, ?step, %members, "changing membership");
         let condition = Precondition::LastMembershipLogId { last_membership_log_id: membership_id };
         let change = running.raft.append_membership(members, Payload::blank(), [condition]);

@@ -62,7 +62,12 @@ async fn decode_append(endpoint: &Endpoint, request: wire::AppendRequest) -> Res
 fn append_response(endpoint: &Endpoint, to: NodeId, result: AppendResult) -> wire::AppendResponse {
     let (header, wall) = (endpoint.local.header(to), endpoint.clock.wall_now());
     wire::AppendResponse {
-        unfit: endpoint.is_ineligible(),
+        // Leadership is not transferred to a witness, so its flag reports a shortage of space instead.
+        unfit: if endpoint.is_witness {
+            crate::witness::waiting_for_space(endpoint).is_some()
+        } else {
+            endpoint.is_ineligible()
+        },
         ..convert::append_result_to_wire(result, header, wall)
     }
 }

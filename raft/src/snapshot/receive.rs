@@ -6,6 +6,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -144,6 +145,14 @@ async fn skip_to(
     let has_last = move |log: &CommitLog| log.entry_id(last.index) == Some(last);
     if has_last(&running.log) && running.log.watermark().flushed() >= Some(last) {
         return Ok(Received::Installed(leader));
+    }
+    // A witness that lost entries may have helped to commit them, so it skips only what the data members have.
+    let (endpoint, deadline) = (&owner.context().endpoint, Instant::now() + VOTE_TIMEOUT);
+    while endpoint.vote_guard.is_active() && endpoint.replicated.load(Ordering::Acquire) < last.index.0 {
+        if Instant::now() >= deadline {
+            return Err(unavailable(format!("too few data members have entry {last}")));
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     // The entries after it may have been acknowledged. A stopped log is flushed.
     let replace = move |files: &GroupFiles, log: &CommitLog| match has_last(log) {

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - A witness deletes an entry only after a quorum's worth of data voters, or all of them, have synced it
-//!   ([`replicated_index`]). When it runs out of space it rejects new entries instead.
+//!   ([`replicated_index`]). When it runs low on space, the leader rejects proposals instead.
 //! - It is never ready as a leader, so it proposes nothing but Raft's blank entry.
 //! - Its log has its own offsets, so it supplies neither snapshots nor frames for a repair.
 
@@ -17,12 +17,15 @@ pub(crate) mod state;
 
 use std::time::Duration;
 
+use mq_store::{CommitLog, LogIndex};
 use openraft::RaftMetrics;
 use tokio::time::Instant;
 
+use crate::capacity::CapacityExceeded;
 use crate::config::{NodeId, Role};
-use crate::context::Context;
+use crate::context::{Context, Running};
 use crate::election::transfer::transfer_to;
+use crate::endpoint::Endpoint;
 use crate::types::{Members, TypeConfig};
 
 /// The unit in which a witness frees space.
@@ -47,10 +50,15 @@ pub(crate) fn count(members: &Members) -> usize {
 
 /// Returns, on the leader, the index up to which the log is as safe without the witnesses as with them.
 pub(crate) fn replicated_index(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
-    let (members, replication) = (metrics.membership_config.membership(), metrics.replication.as_ref()?);
-    let matched = data_voters(members).map(|id| Some(replication.get(&id)?.as_ref()?.index)).collect();
-    // An uncommitted entry may be replaced by one that the data members lack.
-    held_by_quorum(matched, members.voter_ids().count()).min(metrics.local_committed.map(|id| id.index))
+    let replication = metrics.replication.as_ref()?;
+    let held = |members: &Members| {
+        let matched = data_voters(members).map(|id| Some(replication.get(&id)?.as_ref()?.index)).collect();
+        held_by_quorum(matched, members.voter_ids().count())
+    };
+    // The removal of a data member may be rolled back until it is committed, and so may an entry.
+    held(metrics.membership_config.membership())
+        .min(held(metrics.committed_membership_config.membership()))
+        .min(metrics.local_committed.map(|id| id.index))
 }
 
 fn held_by_quorum(mut matched: Vec<Option<u64>>, voters: usize) -> Option<u64> {
@@ -78,20 +86,52 @@ pub(crate) async fn hand_over(cx: &Context) {
     }
 }
 
-/// Describes the shortage if this member is a witness that is out of disk space.
-pub(crate) fn waiting_for_space(cx: &Context) -> Option<String> {
-    let status = cx.endpoint.check_capacity().err().filter(|_| cx.endpoint.is_witness)?;
-    Some(format!("disk space: this witness rejects entries ({})", status.message()))
+/// Describes the shortage if this member is a witness that is low on disk space.
+pub(crate) fn waiting_for_space(endpoint: &Endpoint) -> Option<String> {
+    let CapacityExceeded { what, value, limit } =
+        endpoint.capacity.get().filter(|_| endpoint.is_witness)?.propose().err()?;
+    Some(format!(
+        "disk space: this witness cannot cover for a data member ({what} is {value}, the limit is {limit})"
+    ))
+}
+
+/// Rejects a proposal that would make a witness grow although it is low on space. The witness keeps accepting entries
+/// for a while, so those in flight and membership changes can still commit.
+pub(crate) fn check_space(endpoint: &Endpoint, running: &Running) -> Result<(), CapacityExceeded> {
+    let low: Vec<_> = endpoint.ineligible.lock().iter().copied().collect();
+    let is_voting_witness =
+        |id| endpoint.local.is_witness(id) && running.raft.voter_ids().any(|voter| voter == id);
+    match low.into_iter().filter(|id| is_voting_witness(*id)).count() as u64 {
+        value if value > 0 && pacing::is_left_behind(&running.raft, &running.log) => Err(CapacityExceeded {
+            what: "witnesses out of disk space while a data member lags",
+            value,
+            limit: 0,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Returns by how many entries a new data voter may lag, at most `limit`: the witnesses must still have them.
+pub(crate) fn promotion_lag(log: &CommitLog, mut limit: u64) -> u64 {
+    let last = log.last().map_or(0, |id| id.index.0);
+    let is_near = |lag| {
+        let offset = log.offset_near(LogIndex(last.saturating_sub(lag)));
+        offset.is_some_and(|offset| log.end().0.saturating_sub(offset.0) <= SEGMENT_SIZE)
+    };
+    while limit > 0 && !is_near(limit) {
+        limit /= 2;
+    }
+    limit
 }
 
 /// Logs when this witness runs out of disk space and recovers. Its host's own limits are lower.
 pub(crate) async fn log_space(cx: &Context) {
     let (group, mut was_full) = (&cx.config.group, false);
     loop {
-        let shortage = waiting_for_space(cx);
+        let shortage = waiting_for_space(&cx.endpoint);
         match (std::mem::replace(&mut was_full, shortage.is_some()), shortage) {
             (false, Some(reason)) => tracing::error!(%group, "waiting for {reason}"),
-            (true, None) => tracing::info!(%group, "disk space recovered; this witness accepts entries"),
+            (true, None) => tracing::info!(%group, "this witness has disk space again"),
             _ => {}
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

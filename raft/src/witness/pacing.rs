@@ -55,6 +55,11 @@ impl Pacing {
     }
 }
 
+/// Returns whether a data member is further behind than pacing lets a running one fall.
+pub(super) fn is_left_behind(raft: &Raft, log: &CommitLog) -> bool {
+    positions(raft, log).is_none_or(|(replicated, end)| end.saturating_sub(replicated) > 2 * LAG_MAX)
+}
+
 /// Returns the weighted positions of the last replicated entry and of the log's end.
 fn positions(raft: &Raft, log: &CommitLog) -> Option<(u64, u64)> {
     let (replicated, last) = {

@@ -25,8 +25,9 @@ pub(crate) fn skip_to(files: &GroupFiles, last: EntryId, membership: &[u8]) -> R
     let (fs, staging) = (files.fs(), files.dir().join("staging"));
     mq_store::fs::create_dir_durably(&**fs, &staging)?;
     let meta = files.meta().unwrap_or_default();
-    let config = CommitLogConfig::for_group(&meta);
-    let config = CommitLogConfig { write_batch_bytes: meta.frame_limit as usize, ..config };
+    let config =
+        CommitLogConfig { write_batch_bytes: meta.frame_limit as usize, ..CommitLogConfig::for_group(&meta) };
+    let chain_start = config.chain_start;
     let (log, _) = CommitLog::open(Arc::new(GroupFiles::open(fs.clone(), &staging)?), config, None)?;
     // Recovery expects the checkpoint's entry in the log. This placeholder is purged, so it is never replicated.
     let entry = LogEntry::new(FrameKind::Blank, last, Bytes::new());
@@ -48,7 +49,7 @@ pub(crate) fn skip_to(files: &GroupFiles, last: EntryId, membership: &[u8]) -> R
     }
     fs.sync_dir(&staging)?;
     fs.sync_dir(files.dir())?;
-    install(files, Install { snapshot: last, physical_start: LogOffset(0), chain_start: meta.chain_start })?;
+    install(files, Install { snapshot: last, physical_start: LogOffset(0), chain_start })?;
     remove_staging(files)
 }
 
@@ -105,6 +106,7 @@ fn clear(files: &GroupFiles, upto: EntryId) -> Result<(), StoreError> {
     }
     fs.sync_dir(&log)?;
     files.update_meta(|meta| {
+        meta.chain_start = CommitLogConfig::for_group(meta).chain_start;
         let GroupMeta { purged, physical_start, intent, damage, .. } = meta;
         (*purged, *physical_start, *intent, *damage) = (None, LogOffset(0), None, Vec::new());
     })

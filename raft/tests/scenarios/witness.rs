@@ -14,6 +14,21 @@ use super::support::soon;
 
 const WITNESS: u64 = 3;
 
+/// A disk that is low on space.
+struct Disk {
+    accepts_entries: bool,
+}
+
+impl CapacityCheck for Disk {
+    fn propose(&self) -> Result<(), CapacityExceeded> {
+        CapacityExceeded::unless_free(1, 0)
+    }
+
+    fn append(&self) -> Result<(), CapacityExceeded> {
+        CapacityExceeded::unless_free(1, self.accepts_entries.into())
+    }
+}
+
 async fn pair_with(options: Options) -> (TempDir, Cluster) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let cluster = Cluster::pair(dir.path().to_path_buf(), options).await.expect("a pair");
@@ -164,12 +179,13 @@ async fn a_new_witness_receives_the_entries_that_the_slave_lacks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_witness_that_needs_purged_entries_continues_after_them() {
     let (_dir, mut cluster) = pair().await;
-    fill(&cluster, "before", 5).await;
+    fill(&cluster, "before", 80).await;
+    wait_for_log_start(&cluster, WITNESS, SEGMENT).await;
     cluster.kill(WITNESS).await;
     let last = fill(&cluster, "while", 100).await;
     for id in [1, 2] {
-        cluster.raise_floor(id, u64::MAX, 2 * SEGMENT);
-        wait_for_log_start(&cluster, id, 2 * SEGMENT).await;
+        cluster.raise_floor(id, u64::MAX, 8 * SEGMENT);
+        wait_for_log_start(&cluster, id, 8 * SEGMENT).await;
     }
     cluster.start(WITNESS).await.expect("restarts");
     wait_flushed(&cluster, WITNESS, last).await;
@@ -180,13 +196,19 @@ async fn a_witness_that_needs_purged_entries_continues_after_them() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() {
     let (_dir, mut cluster) = pair().await;
+    fill(&cluster, "deleted", 80).await;
+    wait_for_log_start(&cluster, WITNESS, SEGMENT).await;
     let (master, slave) = roles(&cluster).await;
     cluster.kill(slave).await;
     let last = fill(&cluster, "a", 10).await;
     cluster.kill(WITNESS).await;
     cluster.kill(master).await;
-    let segment = cluster.member(WITNESS).config.dir.join("commitlog").join(format!("{:020}", 0));
-    let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("the first segment");
+    let segments = std::fs::read_dir(cluster.member(WITNESS).config.dir.join("commitlog")).expect("a log");
+    // Every start reads the first frame of the last segment but one.
+    let mut segments: Vec<_> = segments.map(|file| file.expect("listed").path()).collect();
+    segments.sort();
+    let segment = segments.remove(segments.len() - 2);
+    let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("a segment");
     file.write_all_at(&[0xAA; 64], 0).expect("written");
     let corrupt = std::fs::read(&segment).expect("readable");
     for id in [slave, WITNESS] {
@@ -203,28 +225,45 @@ async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_witness_stops_writes_and_keeps_what_the_slave_lacks() {
-    struct Full;
-    impl CapacityCheck for Full {
-        fn propose(&self) -> Result<(), CapacityExceeded> {
-            self.append()
+async fn a_witness_that_is_low_on_space_stops_writes_but_not_the_replacement_of_the_slave() {
+    let (_dir, mut cluster) = pair().await;
+    cluster.group(WITNESS).set_capacity_check(Arc::new(Disk { accepts_entries: true }));
+    assert!(cluster.group(WITNESS).status().waiting_for.starts_with("disk space"));
+    fill(&cluster, "while both data members are up", 20).await;
+    let (master, slave) = roles(&cluster).await;
+    cluster.kill(slave).await;
+    let term = cluster.leader().await.1;
+    let (mut written, body) = (0, [0; 60 << 10]);
+    let error = loop {
+        match cluster.propose(master, term, &body).await {
+            Err(error) if error.to_string().contains("witnesses out of disk space") => break error,
+            _ => written += body.len(),
         }
-        fn append(&self) -> Result<(), CapacityExceeded> {
-            CapacityExceeded::unless_free(1, 0)
-        }
-    }
+        assert!(written < 40 << 20, "the witness keeps growing");
+    };
+    assert!(error.certainly_not_stored());
+    let node = cluster.joining().await.expect("starts");
+    replace(&cluster, slave, node).await;
+    fill(&cluster, "after", 1).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_uncommitted_removal_of_the_slave_releases_nothing() {
     let (_dir, mut cluster) = pair().await;
     let (master, slave) = roles(&cluster).await;
     cluster.kill(slave).await;
-    fill(&cluster, "a", 50).await;
-    cluster.group(WITNESS).set_capacity_check(Arc::new(Full));
-    assert!(cluster.group(WITNESS).status().waiting_for.starts_with("disk space"));
-    let (item, term) = (mq_store::EncodedItem::new(1, 0, 1, &[b"x"]), cluster.leader().await.1);
-    let deadline = std::time::Instant::now() + std::time::Duration::from_millis(500);
-    cluster.group(master).propose(term, vec![item], deadline).await.expect_err("there is no second copy");
+    fill(&cluster, "a", 100).await;
+    cluster.group(WITNESS).set_capacity_check(Arc::new(Disk { accepts_entries: false }));
+    // Long enough for the witness to act on the leader's heartbeats, were they wrong.
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(3);
+    let error =
+        cluster.group(master).remove(slave, deadline).await.expect_err("the witness rejects the entry");
+    assert!(matches!(error, MemberError::Unknown(_)), "{error}");
+    assert_eq!(log(&cluster, WITNESS).expect("runs").purged(), None);
     cluster.kill(master).await;
     cluster.start(slave).await.expect("restarts");
-    until("the slave has every item", 20, || cluster.member(slave).applied.count() == 50).await;
+    until("the slave has every item", 20, || cluster.member(slave).applied.count() == 100).await;
     cluster.stop().await;
 }
 

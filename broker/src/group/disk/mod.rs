@@ -167,21 +167,21 @@ impl CapacityCheck for GroupCapacity {
     }
 }
 
-/// Stops a witness at the watermark for sends, so that it cannot exhaust the disk of the other groups.
+/// Keeps a witness from growing beyond the watermark for sends, and from exhausting the disk of the other groups.
 pub(crate) struct WitnessCapacity(pub Arc<DiskMonitor>);
 
 impl CapacityCheck for WitnessCapacity {
     fn propose(&self) -> Result<(), CapacityExceeded> {
-        self.append()
-    }
-
-    fn append(&self) -> Result<(), CapacityExceeded> {
         let Self(disk) = self;
         if disk.is_above_watermark() {
             let (value, limit) = (disk.used_percent(), disk.refuse_percent());
             return Err(CapacityExceeded { what: "disk usage in percent", value, limit });
         }
-        disk.require_free(disk.exhausted_bytes())
+        self.append()
+    }
+
+    fn append(&self) -> Result<(), CapacityExceeded> {
+        self.0.require_free(self.0.exhausted_bytes())
     }
 }
 
