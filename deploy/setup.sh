@@ -65,6 +65,7 @@ find_test_packages() {
   have losetup || need mount
   have strace || need strace
   compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || need libfaketime
+  have chromium || have chromium-browser || need chromium
   # The official clients. Debian's Go is too old for the Go client.
   have go || fail "no go; the tests need Go 1.26 or newer, from https://go.dev/dl"
   have node || need nodejs

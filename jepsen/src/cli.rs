@@ -199,7 +199,7 @@ pub(crate) struct PowerCuts {
 
 #[derive(Args)]
 pub(crate) struct Soak {
-    /// Directory of the server binaries; together with this program, they identify the build
+    /// Directory of the server binaries; together with this program and the script, they identify the build
     #[arg(long)]
     pub(crate) bin: PathBuf,
     /// Script that starts and stops local clusters
@@ -208,8 +208,14 @@ pub(crate) struct Soak {
     /// Hours under load that the valid runs must total; every workload and layout needs one valid run anyway
     #[arg(long, value_parser = hours, required_unless_present = "show")]
     pub(crate) hours: Option<Duration>,
+    /// Leader changes that the valid runs must total
+    #[arg(long, default_value_t = 0)]
+    pub(crate) leader_changes: u64,
+    /// Power cuts that the valid runs must total
+    #[arg(long, default_value_t = 0)]
+    pub(crate) power_cuts: u64,
     /// Print the totals of this build without running anything
-    #[arg(long, conflicts_with_all = ["hours", "jobs", "time_limit", "rate", "interval", "timers", "seed", "out", "script"])]
+    #[arg(long, conflicts_with_all = ["hours", "leader_changes", "power_cuts", "jobs", "time_limit", "rate", "interval", "timers", "seed", "out"])]
     pub(crate) show: bool,
     /// Number of concurrent runs
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
@@ -272,7 +278,7 @@ pub(crate) struct Test {
     /// Give each machine its own network and disk, so that these can fail (needs root)
     #[arg(long)]
     pub(crate) sandbox: bool,
-    /// Duration of the main phase
+    /// Duration of the main phase; it is extended if too few faults took effect or too few messages were sent
     #[arg(long, default_value = "60s", value_parser = positive_duration)]
     pub(crate) time_limit: Duration,
     /// Sends per second
@@ -284,7 +290,7 @@ pub(crate) struct Test {
     /// Mean interval between faults
     #[arg(long, default_value = "2500ms", value_parser = positive_duration)]
     pub(crate) interval: Duration,
-    /// Invisible duration for the queue and fifo workloads [default: 4s]; below 10s, also lowers the brokers' minimum
+    /// Invisible duration for the workloads that receive: queue, fifo, dlq and retain [default: 4s]; below 10s, also lowers the brokers' minimum
     #[arg(long, value_parser = positive_duration)]
     pub(crate) invisible: Option<Duration>,
     /// Directory for the history, results and cluster; must not contain an earlier run

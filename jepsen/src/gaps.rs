@@ -95,11 +95,17 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let (Some(first), Some(median), Some(last)) = (first, median, last) else {
         bail!("nothing was measured")
     };
-    println!("{} rounds: shortest {first:.0?}, median {median:.0?}, longest {last:.0?}", gaps.len());
+    println!(
+        "{} rounds: shortest {}, median {}, longest {}",
+        gaps.len(),
+        millis(*first),
+        millis(median),
+        millis(*last)
+    );
     for victim in settings.victims.iter().filter(|_| settings.victims.len() > 1) {
         let gaps = rounds.iter().filter(|round| round.victim == *victim).map(|round| round.gap);
         if let (Some(longest), Some(name)) = (gaps.max(), victim.to_possible_value()) {
-            println!("{}: longest {longest:.0?}", name.get_name());
+            println!("{}: longest {}", name.get_name(), millis(longest));
         }
     }
     let receive = rounds.iter().filter_map(|round| round.receive).max();
@@ -166,7 +172,11 @@ async fn round(
     let receive = match load {
         Some(load) => {
             let took = first_receive(client, TOPIC, CONSUMER_GROUP).await?;
-            println!("round {number}: {}; first receive {took:.0?} after the signal", load.stop().await?);
+            println!(
+                "round {number}: {}; first receive {} after the signal",
+                load.stop().await?,
+                millis(took)
+            );
             Some(took)
         }
         None => None,
@@ -185,14 +195,19 @@ async fn round(
     let failed = sent.iter().filter(|sent| !matches!(sent.outcome, Outcome::Acknowledged { .. })).count();
     let gap = longest_group_gap(&cluster.broker_groups, &sent)?;
     println!(
-        "round {number}: {note}{} (term {}) to {} (term {}): longest gap {gap:.0?}, {failed} of {} not acknowledged",
+        "round {number}: {note}{} (term {}) to {} (term {}): longest gap {}, {failed} of {} not acknowledged",
         leader.node,
         leader.group.term,
         next.node,
         next.group.term,
+        millis(gap),
         sent.len()
     );
     Ok(Round { victim, gap, receive })
+}
+
+fn millis(time: Duration) -> String {
+    format!("{}ms", time.as_millis())
 }
 
 /// Returns the longest gap within any one broker group.

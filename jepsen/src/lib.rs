@@ -20,6 +20,7 @@ pub mod rpc;
 pub mod run;
 pub mod script;
 pub mod setup;
+pub mod snapshots;
 pub mod soak;
 pub mod sys;
 pub mod verdict;

@@ -14,7 +14,7 @@ use clap::{Parser, ValueEnum};
 use mq_jepsen::nemesis::schedule::Class;
 use mq_jepsen::script::power_cuts;
 use mq_jepsen::sys::sandbox;
-use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, soak, verdict};
+use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, snapshots, soak, verdict};
 use tokio::signal::unix::SignalKind;
 
 mod cli;
@@ -64,7 +64,7 @@ fn enter_sandbox(command: &Command) -> anyhow::Result<()> {
 fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Check { file, json } => {
-            let history = history::History::read(&file)?;
+            let history = history::History::read(&file).map_err(|error| anyhow::anyhow!("{error}"))?;
             let report = checker::check(&history)?;
             if json {
                 println!("{}", serde_json::to_string(&report)?);
@@ -139,6 +139,8 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
         dir = PathBuf::from(sandbox::RUN).join("cluster");
     }
     settings.extend(test.workload.settings.iter().map(ToString::to_string));
+    let snapshots = forces_snapshots(&test.workload, &faults, test.time_limit) && test.sandbox;
+    settings.extend(snapshots::settings().into_iter().filter(|_| snapshots));
     let mut cluster = test.layout.apply(test.at.options(dir, settings));
     cluster.sandbox = test.sandbox;
     cluster.clocks = faults.contains(&Class::Clock);
@@ -150,7 +152,8 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
     cluster.timers.get_or_insert_with(|| "test".into());
     let short = |time| humantime::format_duration(time).to_string().replace(' ', "");
     let mut command = format!(
-        "mqjepsen test --workload {workload} --nemesis {} --time-limit {} --rate {} --interval {} --seed {seed}",
+        "mqjepsen test --workload {workload} --nemesis{}{} --time-limit {} --rate {} --interval {} --seed {seed}",
+        if faults.is_empty() { "=" } else { " " },
         test.nemesis.join(","),
         short(test.time_limit),
         test.rate,
@@ -176,7 +179,17 @@ fn test_settings(test: Test) -> Result<run::Settings, String> {
         invisible,
         command,
         keep_data: test.keep_data,
+        snapshots,
     })
+}
+
+/// Returns whether a run wipes members, and can let segments expire without losing its own messages to retention.
+fn forces_snapshots(workload: &run::Workload, faults: &[Class], time_limit: Duration) -> bool {
+    // A full disk deletes expired segments at any hour.
+    faults.contains(&Class::Member)
+        && !faults.contains(&Class::Full)
+        && !workload.settings.iter().any(|setting| setting.starts_with("retention."))
+        && time_limit <= snapshots::TIME_LIMIT_MAX
 }
 
 /// Returns broker settings for a sandbox: segments small enough that a run fills several.
@@ -228,6 +241,8 @@ fn soak_settings(arguments: Soak) -> anyhow::Result<soak::Settings> {
         bin,
         script,
         hours,
+        leader_changes,
+        power_cuts,
         show: _,
         jobs,
         workload,
@@ -245,7 +260,7 @@ fn soak_settings(arguments: Soak) -> anyhow::Result<soak::Settings> {
         timers,
         workloads: or_all(&workload).iter().map(|workload| workload.name.to_owned()).collect(),
         layouts: or_all(&layout),
-        goal: hours,
+        goal: hours.map(|time| soak::Goal { time, leader_changes, power_cuts }),
         jobs: jobs.into(),
         time_limit,
         rate,

@@ -20,9 +20,9 @@ use crate::history::{History, Recorder};
 use crate::nemesis::Nemesis;
 use crate::nemesis::schedule::Class;
 use crate::rpc::admin;
-use crate::verdict;
 pub use crate::workload::Workload;
 use crate::workload::driver::{Context, Driver};
+use crate::{snapshots, verdict};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,6 +51,8 @@ pub struct Settings {
     pub command: String,
     /// Whether to keep the cluster directory after a valid run.
     pub keep_data: bool,
+    /// Whether to [purge the start of the log](snapshots) first.
+    pub snapshots: bool,
 }
 
 /// Runs a test and checks its history. An error is a harness failure; the history is kept.
@@ -67,6 +69,9 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     println!("history  {}", path.display());
     let observer = Arc::new(Observer::new(&cluster));
     observer.wait_until_healthy(RECOVERY_TIMEOUT).await?;
+    if settings.snapshots {
+        snapshots::purge_log_start(&cluster, &observer).await?;
+    }
     let context = Context { settings, run, cluster, observer, recorder };
     let mut driver = (context.settings.workload.driver)(&context);
     driver.set_up(&context).await?;

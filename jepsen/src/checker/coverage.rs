@@ -156,19 +156,31 @@ pub fn leader_changes(records: &[Record]) -> usize {
     leader_changes_by_group(records).values().sum()
 }
 
-/// Leaves out the final phase, whose scans transfer leadership.
+/// Like [`leader_changes`], without the elections that the previous leader won.
+pub fn leader_moves(records: &[Record]) -> usize {
+    let moves = |terms: BTreeMap<u64, &str>| {
+        terms.values().zip(terms.values().skip(1)).filter(|(old, new)| old != new).count()
+    };
+    leaders(records).into_values().map(moves).sum()
+}
+
 fn leader_changes_by_group(records: &[Record]) -> BTreeMap<&str, usize> {
+    leaders(records).into_iter().map(|(group, terms)| (group, terms.len().saturating_sub(1))).collect()
+}
+
+/// Returns the leader of each broker group and term. Leaves out the final phase, whose scans transfer leadership.
+fn leaders(records: &[Record]) -> BTreeMap<&str, BTreeMap<u64, &str>> {
     let last = time_of(records, "final").unwrap_or(u64::MAX);
-    let mut leaders: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
+    let mut leaders: BTreeMap<&str, BTreeMap<u64, &str>> = BTreeMap::new();
     for record in records.iter().take_while(|record| record.t < last) {
         if let Payload::Status(status) = &record.op
             && status.leads
             && status.group != "name"
         {
-            leaders.entry(&status.group).or_default().insert(status.term);
+            leaders.entry(&status.group).or_default().insert(status.term, &status.node);
         }
     }
-    leaders.into_iter().map(|(group, terms)| (group, terms.len().saturating_sub(1))).collect()
+    leaders
 }
 
 #[cfg(test)]

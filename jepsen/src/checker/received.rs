@@ -14,7 +14,7 @@ pub(super) const CHECKERS: &[Checker] = &[
 fn check(history: &History, operations: &[Operation], is_fifo: bool) -> Findings {
     let mut findings = coverage::messages(history, operations);
     if is_fifo {
-        repeats::check(operations, &mut findings);
+        repeats::check(history, operations, &mut findings);
     }
     let Findings { mut anomalies, mut missing, mut notes } = findings;
     let mut operations = operations.to_vec();

@@ -17,12 +17,12 @@ use super::record::{self, Cause, Footer, Header, Kind, Process, Record, SCHEMA};
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
     /// The file cannot be read or written.
-    #[error("{path}: {error}")]
+    #[error("{path}: {source}")]
     Io {
         /// File path.
         path: PathBuf,
         /// Underlying error.
-        error: std::io::Error,
+        source: std::io::Error,
     },
     /// A line is malformed.
     #[error("line {line}: {problem}")]
@@ -76,7 +76,7 @@ impl History {
 
     /// Reads a file up to its first defect, and returns that too. Fails only if there is no usable header.
     pub fn read_prefix(path: &Path) -> Result<(Self, Option<HistoryError>), HistoryError> {
-        let io = |error| HistoryError::Io { path: path.to_path_buf(), error };
+        let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
         let reader = BufReader::new(File::open(path).map_err(io)?);
         let (mut header, mut footer, mut records) = (None, None, Vec::new());
         let mut digest = Sha256::new();
@@ -152,7 +152,7 @@ struct Inner {
 impl Recorder {
     /// Creates the file, which must not exist, and writes the header.
     pub fn create(path: &Path, header: Header) -> Result<Self, HistoryError> {
-        let io = |error| HistoryError::Io { path: path.to_path_buf(), error };
+        let io = |source| HistoryError::Io { path: path.to_path_buf(), source };
         let file = OpenOptions::new().write(true).create_new(true).open(path).map_err(io)?;
         let mut file = BufWriter::new(file);
         let line = line_of(&Line::Header { header: header.clone() }).map_err(io)?;
@@ -226,7 +226,7 @@ impl Recorder {
             inner.file.write_all(line.as_bytes())?;
             inner.file.flush()
         });
-        written.map_err(|error| HistoryError::Io { path: inner.path.clone(), error })?;
+        written.map_err(|source| HistoryError::Io { path: inner.path.clone(), source })?;
         Ok(History {
             header: inner.header.clone(),
             records: std::mem::take(&mut inner.records),

@@ -114,7 +114,7 @@ pub fn render(history: &History, checked: Result<&Report, &HistoryError>) -> Str
 /// verdict; a damaged history is drawn up to the damage.
 pub fn write_stored(file: &Path, out: Option<&Path>) -> anyhow::Result<ExitCode> {
     let out = out.map_or_else(|| file.with_file_name(FILE_NAME), Path::to_path_buf);
-    let (history, damage) = History::read_prefix(file)?;
+    let (history, damage) = History::read_prefix(file).map_err(|error| anyhow::anyhow!("{error}"))?;
     let identity = |path: &Path| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
     ensure!(identity(&out) != identity(file), "the report would replace the history {}", file.display());
     let checked = damage.map_or_else(|| checker::check(&history), Err);

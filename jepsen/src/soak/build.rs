@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 const PROGRAMS: [&str; 3] = ["mqbroker", "mqnamesrv", "mqadmin"];
 
-/// This program and the servers.
+/// This program, the cluster script and the servers.
 #[derive(Debug)]
 pub(super) struct Build {
     hash: String,
@@ -17,9 +17,12 @@ pub(super) struct Build {
 }
 
 impl Build {
-    pub(super) fn read(bin: &Path) -> anyhow::Result<Self> {
+    pub(super) fn read(bin: &Path, script: &Path) -> anyhow::Result<Self> {
         let (mut hasher, mut files) = (Sha256::new(), Vec::new());
-        for path in [std::env::current_exe()?].into_iter().chain(PROGRAMS.map(|name| bin.join(name))) {
+        for path in [std::env::current_exe()?, script.to_owned()]
+            .into_iter()
+            .chain(PROGRAMS.map(|name| bin.join(name)))
+        {
             let time = modified(&path)?;
             hasher.update(std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?);
             files.push((path, time));

@@ -13,7 +13,7 @@ use anyhow::Context;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use crate::checker::coverage::{leader_changes, time_of};
+use crate::checker::coverage::{leader_moves, time_of};
 use crate::history::History;
 use crate::history::record::Payload;
 use crate::ledger::{Ledger, RunRecord, SoakRecord};
@@ -28,6 +28,17 @@ use progress::Progress;
 /// Time for a run's startup, recovery and extra faults, beyond three times its time limit.
 const OVERHEAD_MAX: Duration = Duration::from_secs(20 * 60);
 
+/// What the valid runs must total.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Goal {
+    /// Time under load.
+    pub time: Duration,
+    /// Changes of a broker group's leader to another node.
+    pub leader_changes: u64,
+    /// Power cuts that lost unsynced data.
+    pub power_cuts: u64,
+}
+
 /// Settings of the soak test.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -41,8 +52,8 @@ pub struct Settings {
     pub workloads: Vec<String>,
     /// Layouts.
     pub layouts: Vec<Layout>,
-    /// Time under load to reach, or `None` to only print the totals.
-    pub goal: Option<Duration>,
+    /// Totals to reach, or `None` to only print them.
+    pub goal: Option<Goal>,
     /// Number of concurrent runs.
     pub jobs: usize,
     /// Length of each run's main phase.
@@ -59,7 +70,7 @@ pub struct Settings {
 
 /// Runs until the goal is reached, a run is invalid, or `stop` completes. Then prints the totals.
 pub async fn run(settings: Settings, stop: impl Future<Output = &str>) -> anyhow::Result<ExitCode> {
-    let build = Build::read(&settings.bin)?;
+    let build = Build::read(&settings.bin, &settings.script)?;
     let ledger = Ledger::for_build(build.hash())?;
     println!("build    {}, ledger {}", build.hash(), ledger.path().display());
     let mut progress = Progress::new(&settings);
@@ -91,15 +102,10 @@ struct Jobs<'a> {
 
 impl Jobs<'_> {
     /// Keeps the unfinished runs in `running`. Dropping the future kills them.
-    async fn run(
-        &self,
-        goal: Duration,
-        progress: &mut Progress,
-        running: &mut Vec<Run>,
-    ) -> anyhow::Result<()> {
-        let (mut jobs, mut seed, mut invalid) = (FuturesUnordered::new(), self.settings.seed, false);
+    async fn run(&self, goal: Goal, progress: &mut Progress, running: &mut Vec<Run>) -> anyhow::Result<()> {
+        let (mut jobs, mut seed) = (FuturesUnordered::new(), self.settings.seed);
         loop {
-            while !invalid && running.len() < self.settings.jobs {
+            while running.len() < self.settings.jobs {
                 let busy: Vec<&Cell> = running.iter().map(|run| &run.cell).collect();
                 let Some(cell) = progress.next(goal, self.settings.time_limit, &busy) else { break };
                 let run = Run::new(cell, seed);
@@ -114,7 +120,6 @@ impl Jobs<'_> {
             running.retain(|other| other.seed != run.seed);
             self.build.ensure_unchanged()?;
             self.record(&run, exit, progress)?;
-            invalid |= exit == i32::from(verdict::INVALID);
         }
     }
 
@@ -123,7 +128,7 @@ impl Jobs<'_> {
         let dir = run.dir(self.settings);
         std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let output = std::fs::File::create_new(dir.join("output.txt")).context("output.txt")?;
-        let mut command = tokio::process::Command::from(sandbox::command(self.build.program())?);
+        let mut command = tokio::process::Command::from(sandbox::child_command(self.build.program())?);
         command
             .args(run.arguments(self.settings))
             .arg("--script")
@@ -133,7 +138,7 @@ impl Jobs<'_> {
         // In its own process group, the run does not take a Ctrl-C for a failure.
         command.process_group(0).kill_on_drop(true);
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let mut child = command.spawn().context("cannot run unshare")?;
+        let mut child = command.spawn().context("cannot run setpriv")?;
         let limit = 3 * self.settings.time_limit + OVERHEAD_MAX;
         let Ok(status) = tokio::time::timeout(limit, child.wait()).await else {
             println!("killed   {}: still running after {limit:?}", run.cell);
@@ -179,7 +184,7 @@ fn measure(file: &Path) -> anyhow::Result<(u64, u64, u64)> {
     });
     Ok((
         Duration::from_nanos(end - start).as_secs(),
-        leader_changes(&records) as u64,
+        leader_moves(&records) as u64,
         power_cuts.count() as u64,
     ))
 }

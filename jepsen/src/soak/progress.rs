@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::Settings;
 use super::plan::{Cell, Layout};
+use super::{Goal, Settings};
 use crate::ledger::SoakRecord;
 use crate::verdict;
 
 /// A cell is given up, until the next start, after this many runs in a row without a verdict.
 const ATTEMPTS: u32 = 3;
+/// At most one in this many runs may lack a verdict, because a fault of the servers can be the cause.
+const RUNS_PER_UNDECIDED: u64 = 100;
 
 /// The runs of one cell.
 #[derive(Debug, Clone, Copy, Default)]
@@ -87,8 +89,18 @@ impl Progress {
         self.cells().map(|(_, totals)| value(totals)).sum()
     }
 
-    /// Returns the least covered cell, unless the `running` ones will reach the goal and cover every cell.
-    pub(super) fn next(&self, goal: Duration, per_run: Duration, running: &[&Cell]) -> Option<Cell> {
+    fn has_invalid_run(&self) -> bool {
+        self.not_valid.iter().any(|(exit, _)| *exit == i32::from(verdict::INVALID))
+    }
+
+    fn has_enough_faults(&self, goal: Goal) -> bool {
+        self.sum(|totals| totals.leader_changes) >= goal.leader_changes
+            && self.sum(|totals| totals.power_cuts) >= goal.power_cuts
+    }
+
+    /// Returns the least covered cell, unless a run was invalid, or the `running` ones will reach the goal and cover
+    /// every cell.
+    pub(super) fn next(&self, goal: Goal, per_run: Duration, running: &[&Cell]) -> Option<Cell> {
         let per_run = per_run.as_secs().max(1);
         let open = self.cells().filter(|(_, totals)| totals.attempts < ATTEMPTS).map(|(cell, totals)| {
             let expected = running.iter().filter(|other| ***other == cell).count() as u64 * per_run;
@@ -96,20 +108,22 @@ impl Progress {
         });
         let (least, cell) = open.min_by_key(|(seconds, _)| *seconds)?;
         let expected = self.sum(|totals| totals.seconds) + running.len() as u64 * per_run;
-        (least == 0 || expected < goal.as_secs()).then_some(cell)
+        let short = least == 0 || expected < goal.time.as_secs() || !self.has_enough_faults(goal);
+        (short && !self.has_invalid_run()).then_some(cell)
     }
 
-    /// Returns invalid if any run of the build was, and unknown unless the goal and every cell are covered.
-    pub(super) fn exit_code(&self, goal: Duration) -> u8 {
-        if self.not_valid.iter().any(|(exit, _)| *exit == i32::from(verdict::INVALID)) {
+    /// Returns invalid if any run of the build was, and unknown unless the goal and every cell are covered and
+    /// nearly all runs had a verdict.
+    pub(super) fn exit_code(&self, goal: Goal) -> u8 {
+        if self.has_invalid_run() {
             return verdict::INVALID;
         }
         let covered = self.cells().all(|(_, totals)| totals.valid > 0);
-        if covered && self.sum(|totals| totals.seconds) >= goal.as_secs() {
-            verdict::VALID
-        } else {
-            verdict::UNKNOWN
-        }
+        let runs = self.sum(|totals| totals.valid + totals.not_valid);
+        let decided = self.sum(|totals| totals.not_valid) <= runs.div_ceil(RUNS_PER_UNDECIDED);
+        let reached =
+            self.sum(|totals| totals.seconds) >= goal.time.as_secs() && self.has_enough_faults(goal);
+        if covered && decided && reached { verdict::VALID } else { verdict::UNKNOWN }
     }
 
     /// Formats the valid runs and their seconds per cell, the totals, and the runs that were not valid.
@@ -165,10 +179,14 @@ mod tests {
         progress
     }
 
+    fn goal(minutes: u32) -> Goal {
+        Goal { time: minutes * MINUTE, ..Goal::default() }
+    }
+
     fn next(progress: &Progress, minutes: u32, running: &[&str]) -> Option<String> {
         let cell = |workload: &&str| Cell { workload: (*workload).into(), layout: Layout::Pair };
         let running: Vec<Cell> = running.iter().map(cell).collect();
-        progress.next(minutes * MINUTE, MINUTE, &running.iter().collect::<Vec<_>>()).map(|cell| cell.workload)
+        progress.next(goal(minutes), MINUTE, &running.iter().collect::<Vec<_>>()).map(|cell| cell.workload)
     }
 
     #[test]
@@ -178,7 +196,7 @@ mod tests {
         assert_eq!(next(&progress, 4, &["queue"]).as_deref(), Some("log"));
         assert_eq!(next(&progress, 4, &["queue", "log"]), None);
         assert_eq!(
-            [2, 3].map(|minutes| progress.exit_code(minutes * MINUTE)),
+            [2, 3].map(|minutes| progress.exit_code(goal(minutes))),
             [verdict::VALID, verdict::UNKNOWN]
         );
     }
@@ -191,13 +209,32 @@ mod tests {
             progress.count_attempt("queue pair", false);
         }
         assert_eq!(next(&progress, 1, &[]), None);
-        assert_eq!(progress.exit_code(MINUTE), verdict::UNKNOWN);
+        assert_eq!(progress.exit_code(goal(1)), verdict::UNKNOWN);
+    }
+
+    #[test]
+    fn runs_continue_until_there_were_enough_faults() {
+        let progress = progress(&[("log pair", 60, 0), ("queue pair", 60, 0)]);
+        for (leader_changes, power_cuts, reached) in [(6, 2, true), (7, 2, false), (6, 3, false)] {
+            let goal = Goal { time: MINUTE, leader_changes, power_cuts };
+            assert_eq!(progress.next(goal, MINUTE, &[]).is_none(), reached);
+            assert_eq!(progress.exit_code(goal) == verdict::VALID, reached);
+        }
+    }
+
+    #[test]
+    fn only_one_run_in_a_hundred_may_lack_a_verdict() {
+        let mut runs = vec![("log pair", 60, 0), ("queue pair", 60, 0), ("log pair", 0, 2)];
+        assert_eq!(progress(&runs).exit_code(goal(1)), verdict::VALID);
+        runs.push(("queue pair", 0, 3));
+        assert_eq!(progress(&runs).exit_code(goal(1)), verdict::UNKNOWN);
     }
 
     #[test]
     fn an_invalid_run_fails_the_build_and_adds_nothing() {
         let progress = progress(&[("log pair", 60, 0), ("queue pair", 60, 0), ("txn pair", 60, 1)]);
-        assert_eq!(progress.exit_code(MINUTE), verdict::INVALID);
+        assert_eq!(progress.exit_code(goal(1)), verdict::INVALID);
+        assert_eq!(next(&progress, 9, &[]), None);
         let totals =
             "2 of 2 cells valid; 2 valid runs, 2m under load, 6 leader changes, 2 power cuts; 1 other";
         assert!(progress.table().contains(totals), "{}", progress.table());

@@ -20,8 +20,19 @@ pub fn inside() -> bool {
 
 /// Builds a command that runs `program` in a new sandbox. The program must call [`set_up`] first.
 pub fn command(program: &Path) -> anyhow::Result<Command> {
+    through(Command::new("unshare"), program)
+}
+
+/// Like [`command`], but the sandbox is killed when the thread that spawned it exits, whatever the cause.
+pub fn child_command(program: &Path) -> anyhow::Result<Command> {
+    let mut setpriv = Command::new("setpriv");
+    setpriv.args(["--pdeathsig", "KILL", "unshare"]);
+    through(setpriv, program)
+}
+
+/// Completes a command that ends with `unshare`.
+fn through(mut command: Command, program: &Path) -> anyhow::Result<Command> {
     ensure!(rustix::process::geteuid().is_root(), "the sandbox needs root: namespaces, mounts, loop devices");
-    let mut command = Command::new("unshare");
     command.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "--"]);
     command.arg(program).env(INSIDE, std::process::id().to_string());
     // The tools are in sbin, which may not be on PATH.

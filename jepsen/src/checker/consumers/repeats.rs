@@ -1,17 +1,40 @@
 //! Checks that a receive that is repeated with the same attempt id gets the same deliveries (`repeat-differs`).
 //!
-//! It may get further messages. It may also get none at all, from a deposed leader.
+//! It may get further messages. Around an election it may also get none at all, from a deposed leader.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use super::{effective, require};
+use super::{effective, nanos, require};
 use crate::checker::{Anomaly, Findings, deliveries, lease};
 use crate::history::consumers::{ConsumerOp, Repeat};
 use crate::history::record::Payload;
-use crate::history::{Operation, Outcome};
+use crate::history::{History, Operation, Outcome};
+
+/// Longest time between the report of an election and a response of the deposed leader, which may have been paused.
+const DEPOSED_NS: u64 = nanos(Duration::from_secs(10));
+
+/// Returns the times at which the leaders of each broker group's later terms were first seen.
+fn elections(history: &History) -> Vec<u64> {
+    let (mut terms, mut times) = (BTreeMap::new(), Vec::new());
+    for record in &history.records {
+        if let Payload::Status(status) = &record.op
+            && status.leads
+            && status.group != "name"
+        {
+            let term = terms.entry(&status.group).or_insert(status.term);
+            if status.term > *term {
+                *term = status.term;
+                times.push(record.t);
+            }
+        }
+    }
+    times
+}
 
 /// Adds the anomalies and counts of the repeated receives.
-pub(in crate::checker) fn check(operations: &[Operation], findings: &mut Findings) {
+pub(in crate::checker) fn check(history: &History, operations: &[Operation], findings: &mut Findings) {
+    let (elections, mut excused) = (elections(history), 0);
     let by_attempt = deliveries(operations).into_iter().map(|first| {
         ((first.receive.group.as_str(), first.message.mid.as_str(), first.message.attempt), first)
     });
@@ -24,7 +47,11 @@ pub(in crate::checker) fn check(operations: &[Operation], findings: &mut Finding
         else {
             continue;
         };
-        if op.outcome != Outcome::Ok || receive.messages.is_empty() {
+        if op.outcome != Outcome::Ok {
+            continue;
+        }
+        if receive.messages.is_empty() && elections.iter().any(|at| at.abs_diff(op.start) <= DEPOSED_NS) {
+            excused += 1;
             continue;
         }
         checked += 1;
@@ -33,8 +60,8 @@ pub(in crate::checker) fn check(operations: &[Operation], findings: &mut Finding
             findings.anomalies.push(Anomaly::new("repeat-differs", text, [original.op.invoked, op.invoked]));
         }
     }
-    // Histories of earlier releases have no repeated receives.
-    require(findings, "repeated receives with messages", checked, usize::from(issued > 0));
+    // Histories of earlier releases have no repeated receives. Otherwise, at most half may be excused.
+    require(findings, "repeated receives with messages", checked, excused.max(usize::from(issued > 0)));
 }
 
 /// Turns each repeated receive into a receive of only its additional deliveries.

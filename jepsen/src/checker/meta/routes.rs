@@ -9,6 +9,8 @@ use crate::history::meta::{AddQueues, MetaOp, Registrations, Route};
 use crate::history::record::Payload;
 use crate::history::{History, Operation, Outcome};
 
+const ROUTED_LEADERS_MIN: usize = 10;
+
 /// The first response with each log index.
 type Versions<'a, T> = BTreeMap<u64, (&'a Operation, &'a T)>;
 
@@ -37,7 +39,8 @@ pub(super) fn check(history: &History, ops: &[(&Operation, &MetaOp)]) -> Finding
         }
     }
     anomalies.extend(leaders(history, &registrations));
-    anomalies.extend(routed_leaders(&routes, &registrations));
+    let mut compared = BTreeMap::new();
+    anomalies.extend(routed_leaders(&routes, &registrations, &mut compared));
     anomalies.extend(queues(&routes, &additions));
     anomalies.extend(lost(history, ops, &additions));
     let heal = coverage::time_of(&history.records, "heal").unwrap_or(u64::MAX);
@@ -45,6 +48,15 @@ pub(super) fn check(history: &History, ops: &[(&Operation, &MetaOp)]) -> Finding
     let count = |group: &String| acknowledged.clone().filter(|(_, add)| add.broker_group == *group).count();
     let counts: Vec<usize> = history.header.broker_groups.iter().map(count).collect();
     let mut findings = Findings { anomalies, ..coverage::stored(history, "topic changes", &counts) };
+    for group in &history.header.broker_groups {
+        let count = compared.get(group).copied().unwrap_or(0);
+        if count < ROUTED_LEADERS_MIN {
+            let text = format!(
+                "{group}: {count} routed leaders were checked, at least {ROUTED_LEADERS_MIN} are needed"
+            );
+            findings.missing.push(text);
+        }
+    }
     findings.notes.push(format!("reports of deposed leaders that were rejected: {late_reports}"));
     if late_reports == 0 && coverage::leader_changes(&history.records) >= coverage::LEADER_CHANGES {
         findings.missing.push("no report of a deposed leader was rejected".into());
@@ -101,8 +113,13 @@ fn leaders(history: &History, registrations: &Versions<'_, Registrations>) -> Ve
     anomalies
 }
 
-/// Checks that a route between two registrations of one term names that term's leader.
-fn routed_leaders(routes: &Versions<'_, Route>, registrations: &Versions<'_, Registrations>) -> Vec<Anomaly> {
+/// Checks that a route between two registrations of one term names that term's leader. Counts those routes in
+/// `compared`, by broker group.
+fn routed_leaders(
+    routes: &Versions<'_, Route>,
+    registrations: &Versions<'_, Registrations>,
+    compared: &mut BTreeMap<String, usize>,
+) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     for (index, (op, route)) in routes {
         let before = registrations.range(..=index).next_back();
@@ -111,10 +128,11 @@ fn routed_leaders(routes: &Versions<'_, Route>, registrations: &Versions<'_, Reg
             continue;
         };
         for (group, copy) in route.copies.iter().filter(|(_, copy)| !copy.leader.is_empty()) {
-            if let Some(leader) = before.leaders.get(group)
-                && after.leaders.get(group) == Some(leader)
-                && leader.address != copy.leader
-            {
+            let unchanged =
+                before.leaders.get(group).filter(|leader| after.leaders.get(group) == Some(leader));
+            let Some(leader) = unchanged else { continue };
+            *compared.entry(group.clone()).or_default() += 1;
+            if leader.address != copy.leader {
                 let text = format!("{group}: the route names {} instead of {}", copy.leader, leader.address);
                 anomalies.push(Anomaly::new("stale-route", text, [first.invoked, op.invoked]));
             }

@@ -1,0 +1,59 @@
+//! Purges the start of each broker group's log before a run, so that a wiped member needs a snapshot. Otherwise it
+//! would replay the whole log, and state that a snapshot omits would go unnoticed.
+//!
+//! Every segment expires after a second, but is deleted only on request while the run lasts.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, ensure};
+use mq_runtime::clock::SystemClock;
+
+use crate::cluster::{Cluster, Observer};
+use crate::history::queues;
+use crate::rpc::{Outgoing, Session, Target};
+use crate::setup;
+
+/// Longest main phase that, with all extensions, ends before the daily deletion.
+pub const TIME_LIMIT_MAX: Duration = Duration::from_secs(3 * 3_600);
+
+const TOPIC: &str = "jepsen-filler";
+const BODY_BYTES: usize = 1 << 20;
+/// Enough to fill a segment of a sandbox.
+const MESSAGES: usize = 5;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns the broker settings that [`purge_log_start`] needs.
+pub fn settings() -> [String; 2] {
+    let hour = (SystemClock::wall_now_ms() / 3_600_000 + 12) % 24;
+    ["retention.file_reserved_s=1".to_owned(), format!("retention.delete_when=[{hour}]")]
+}
+
+/// Fills the first segment of each broker group and waits until no broker has it.
+pub async fn purge_log_start(cluster: &Cluster, observer: &Observer) -> anyhow::Result<()> {
+    setup::topic_and_groups(cluster, TOPIC, 1, &[]).await?;
+    let (target, end) = (Target::new(TOPIC, cluster), Instant::now() + TIMEOUT);
+    let (_, address) = cluster.clients.first().context("no broker")?;
+    let mut session =
+        Session::connect(address, TOPIC, &target).await.map_err(|error| anyhow!("{error:?}"))?;
+    for (group, n) in (0..target.broker_groups.len()).flat_map(|group| (0..MESSAGES).map(move |n| (group, n)))
+    {
+        let message = Outgoing {
+            broker_group_of: Some(queues::number(group, 0)),
+            ..Outgoing::new(&format!("filler-{group}-{n}"), vec![0; BODY_BYTES])
+        };
+        while let Err(error) = session.send(&message).await {
+            ensure!(Instant::now() < end, "cannot fill the first segment: {error:?}");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+    let replicas = cluster.brokers.len() * cluster.broker_groups.len();
+    loop {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        let response = cluster.mqadmin(&["deleteExpiredCommitLog"]).await;
+        if observer.brokers().await.iter().filter(|view| view.group.log_start > 0).count() == replicas {
+            return Ok(());
+        }
+        ensure!(Instant::now() < end, "the first segment was not purged within {TIMEOUT:?}: {response:?}");
+    }
+}
