@@ -12,6 +12,7 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import dropwhile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -21,6 +22,7 @@ CONNECTION_LABELS = "cluster consumer_group language node_id node_type protocol_
 # Type and labels of the metrics that mqadmin's traffic on a healthy cluster leaves empty. All others must have samples.
 CONDITIONAL_METRICS = {
     "raftmq_contradicting_filters": ("gauge", "consumer_group group topic"),
+    "raftmq_name_witness_log_bytes": ("gauge", "group"),
     "raftmq_repeats": ("counter", "group"),
     "raftmq_skipped_messages": ("gauge", "consumer_group group topic"),
     "raftmq_snapshot_bytes": ("gauge", "direction group member"),
@@ -41,9 +43,9 @@ def run(*command: str | Path) -> str:
     return result.stdout
 
 
-def sources(*crates: str) -> str:
-    """Returns the source of the crates without their unit tests."""
-    paths = [path for crate in crates for path in sorted((ROOT / crate / "src").rglob("*.rs"))]
+def sources(crate: str) -> str:
+    """Returns the source of a crate without its unit tests."""
+    paths = sorted((ROOT / crate / "src").rglob("*.rs"))
     texts = [path.read_text() for path in paths if not {"tests", "tests.rs"} & set(path.relative_to(ROOT).parts)]
     return "\n".join(text.split("#[cfg(test)]\nmod tests {")[0] for text in texts)
 
@@ -99,14 +101,21 @@ def cli_page(bin_dir: Path) -> list[str]:
     ]
 
 
-def settings(source: str, struct: str, prefix: str = "") -> Iterator[tuple[str, str]]:
+def defining(crates: list[str], struct: str) -> list[str]:
+    """Drops the sources before the first one that defines the struct; a crate uses only the crates after it."""
+    return list(dropwhile(lambda source: f" struct {struct} {{" not in source, crates))
+
+
+def settings(crates: list[str], struct: str, prefix: str = "") -> Iterator[tuple[str, str]]:
     """Yields the key and doc comment of each setting in a struct and its nested sections."""
+    crates = defining(crates, struct)
     pattern = r"#\[serde\(deny_unknown_fields[^\n]*\n(?:#[^\n]*\n)*pub(?:\(\w+\))? struct %s \{\n(.*?)\n\}"
-    body = re.findall(pattern % struct, source, re.DOTALL)[0]
+    body = re.findall(pattern % struct, crates[0], re.DOTALL)[0]
     field = r"((?:^ {4}///.*\n)*)(?:^ {4}#\[.*\n)*^ {4}pub(?:\(\w+\))? (\w+): (.*),$"
     for comment, name, rust_type in re.findall(field, body, re.MULTILINE):
         inner = re.findall(r"\w+", rust_type)[-1]
-        if table_type := re.search(r'try_from = "(\w+)".*\npub struct %s ' % inner, source):
+        source = next(iter(defining(crates, inner)), "")
+        if table_type := re.search(rf'try_from = "(\w+)".*\npub struct {inner} ', source):
             inner = table_type[1]
         description = re.sub(r"\[(`[^`]+`)\](\([^)]*\))?", r"\1", " ".join(comment.replace("///", "").split()))
         is_list = rust_type.startswith("Vec<")
@@ -114,7 +123,7 @@ def settings(source: str, struct: str, prefix: str = "") -> Iterator[tuple[str, 
         if is_list or not is_section:
             yield prefix + name, description
         if is_section:
-            yield from settings(source, inner, f"{prefix}{name}{'[]' if is_list else ''}.")
+            yield from settings(crates, inner, f"{prefix}{name}{'[]' if is_list else ''}.")
 
 
 def configuration_page(admin: list[str]) -> list[str]:
@@ -128,7 +137,7 @@ def configuration_page(admin: list[str]) -> list[str]:
         ),
     ]
     for title, (crate, _) in SERVERS.items():
-        rows = list(settings(sources(crate, "node", "raft", "runtime"), "Config"))
+        rows = list(settings([sources(name) for name in (crate, "node", "raft", "runtime")], "Config"))
         if crate == "broker":
             # Guards the source parser: it must find every key that a running broker reports.
             config = json.loads(run(*admin, "getBrokerConfig", "--json"))[0]["toml"]
