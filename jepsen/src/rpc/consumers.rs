@@ -141,7 +141,7 @@ impl Session {
             message_id: message.message_id.clone(),
             ..Default::default()
         });
-        check(with_timeout(self.client.change_invisible_duration(request)).await?.status.as_ref())
+        check_nack(with_timeout(self.client.change_invisible_duration(request)).await?.status.as_ref())
     }
 
     /// Moves a delivery to the group's dead-letter queue.
@@ -155,6 +155,16 @@ impl Session {
         });
         check(with_timeout(self.client.forward_message_to_dead_letter_queue(request)).await?.status.as_ref())
     }
+}
+
+/// An invalid handle leaves the outcome of a nack open: a broker may have retried it after a first attempt caused the
+/// redelivery. A retried ack or forward succeeds instead.
+fn check_nack(status: Option<&v2::Status>) -> Result<(), RequestError> {
+    let is_invalid = status.is_some_and(|status| status.code == Code::InvalidReceiptHandle as i32);
+    check(status).map_err(|error| match error {
+        RequestError::Fail(cause) if is_invalid => RequestError::Unknown(cause),
+        error => error,
+    })
 }
 
 /// Returns the offset in a response, or `None` if its code is `absent`.
@@ -198,4 +208,17 @@ pub async fn set_max_attempts(
         ..Default::default()
     });
     admin::check(Some(&with_timeout(admin::client(address)?.put_subscription_group(request)).await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nack_with_an_invalid_handle_may_have_taken_effect() {
+        let nack = |code: Code| check_nack(Some(&v2::Status { code: code as i32, message: String::new() }));
+        assert!(matches!(nack(Code::InvalidReceiptHandle), Err(RequestError::Unknown(_))));
+        assert!(matches!(nack(Code::HaNotAvailable), Err(RequestError::Fail(_))));
+        assert_eq!(nack(Code::Ok), Ok(()));
+    }
 }
