@@ -36,24 +36,34 @@ pub async fn purge_log_start(cluster: &Cluster, observer: &Observer) -> anyhow::
     let (_, address) = cluster.clients.first().context("no broker")?;
     let mut session =
         Session::connect(address, TOPIC, &target).await.map_err(|error| anyhow!("{error:?}"))?;
-    for (group, n) in (0..target.broker_groups.len()).flat_map(|group| (0..MESSAGES).map(move |n| (group, n)))
-    {
-        let message = Outgoing {
-            broker_group_of: Some(queues::number(group, 0)),
-            ..Outgoing::new(&format!("filler-{group}-{n}"), vec![0; BODY_BYTES])
-        };
-        while let Err(error) = session.send(&message).await {
-            ensure!(Instant::now() < end, "cannot fill the first segment: {error:?}");
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
     let replicas = cluster.brokers.len() * cluster.broker_groups.len();
+    let mut round = 0;
     loop {
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        // Segments are deleted only behind two checkpoints, and an idle group takes none, so small messages follow.
+        let body_bytes = if round < MESSAGES { BODY_BYTES } else { 1 };
+        for group in 0..target.broker_groups.len() {
+            let message = Outgoing {
+                broker_group_of: Some(queues::number(group, 0)),
+                ..Outgoing::new(&format!("filler-{group}-{round}"), vec![0; body_bytes])
+            };
+            while let Err(error) = session.send(&message).await {
+                ensure!(Instant::now() < end, "cannot fill the first segment: {error:?}");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+        round += 1;
+        if round < MESSAGES {
+            continue;
+        }
         let response = cluster.mqadmin(&["deleteExpiredCommitLog"]).await;
-        if observer.brokers().await.iter().filter(|view| view.group.log_start > 0).count() == replicas {
+        let purged = observer.brokers().await.iter().filter(|view| view.group.log_start > 0).count();
+        if purged == replicas {
             return Ok(());
         }
-        ensure!(Instant::now() < end, "the first segment was not purged within {TIMEOUT:?}: {response:?}");
+        ensure!(
+            Instant::now() < end,
+            "{purged} of {replicas} replicas purged their first segment within {TIMEOUT:?}: {response:?}"
+        );
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
