@@ -5,7 +5,9 @@
 //!   old.
 //! - *Lease time* starts at 0 and advances with the leader's monotonic clock. Each node extrapolates the
 //!   highest value it received with its own monotonic clock, so a new leader continues where the old one
-//!   stopped. It pauses only while no member is running.
+//!   stopped. Restarted members continue from their logs, so it can pause while a quorum is down. A member that kept
+//!   running is then ahead, and would end leases early. Every member therefore takes over the lease time of the first
+//!   frame that it gets from another leader, and ignores voters that lack that frame.
 //! - *Due time* is for absolute deadlines (delays, retention). Append and heartbeat responses carry the
 //!   member's wall clock; the leader extrapolates each and takes the lower median of the voters. One stepping
 //!   clock therefore has no effect, and ties err late, never early. It does not advance until a quorum has
@@ -16,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mq_runtime::clock::Clock;
+use mq_store::{EntryId, Term};
 use parking_lot::Mutex;
 
 use crate::config::NodeId;
@@ -44,7 +47,11 @@ struct Times {
     lease_at: u64,
     /// This node leads, so its clock is authoritative.
     leading: bool,
-    /// Greatest times of any frame appended or assigned here.
+    /// The first frame of the newest term seen. Members whose logs reach it are not ahead of that term's leader.
+    anchor: Option<EntryId>,
+    /// The last term in which this node assigned times.
+    own_term: Option<Term>,
+    /// Greatest times of any frame appended or assigned here; the lease time only since the anchor.
     frame_store: u64,
     frame_lease: u64,
     /// Greatest due time returned or received.
@@ -66,10 +73,21 @@ impl GroupClock {
         self.state.lock().lease_now(now)
     }
 
-    /// Records a voter's lease time. Never moves the local value back.
-    pub(crate) fn observe_voter(&self, lease: u64) {
+    /// Records the lease time of a voter whose log ends with `last`. Never moves the local value back.
+    pub(crate) fn observe_voter(&self, lease: u64, last: Option<EntryId>) {
         let now = self.clock.monotonic_ms();
-        self.state.lock().raise(lease, now);
+        let mut times = self.state.lock();
+        if last >= times.anchor {
+            times.raise(lease, now);
+        }
+    }
+
+    /// Forgets the lease time, for a log that ends with `last` and has no items frame. The leader supplies it again.
+    pub(crate) fn forget_lease(&self, last: Option<EntryId>) {
+        let now = self.clock.monotonic_ms();
+        let mut times = self.state.lock();
+        times.anchor = last;
+        times.restart_lease(0, now);
     }
 
     /// Records the times from a leader that Raft has accepted.
@@ -126,20 +144,27 @@ impl GroupClock {
         }
     }
 
-    /// Records the times of a frame in the log.
-    pub(crate) fn observe_frame(&self, store_time: u64, lease_time: u64) {
+    /// Records the times of the last items frame in the log.
+    pub(crate) fn observe_frame(&self, id: EntryId, store_time: u64, lease_time: u64) {
         let now = self.clock.monotonic_ms();
         let mut times = self.state.lock();
+        if times.anchor.is_none_or(|anchor| anchor.term != id.term) {
+            times.anchor = Some(id);
+            if times.own_term != Some(id.term) {
+                times.restart_lease(lease_time, now);
+            }
+        }
         times.frame_store = times.frame_store.max(store_time);
         times.frame_lease = times.frame_lease.max(lease_time);
         times.raise(lease_time, now);
     }
 
-    /// Returns (store time, lease time) for this leader's next frame. Neither decreases along the log.
-    pub(crate) fn next_frame(&self) -> (u64, u64) {
+    /// Returns (store time, lease time) for this leader's next frame in `term`. Neither decreases along the log.
+    pub(crate) fn next_frame(&self, term: Term) -> (u64, u64) {
         let due = self.due_now();
         let (wall, now) = (self.clock.wall_ms(), self.clock.monotonic_ms());
         let mut times = self.state.lock();
+        times.own_term = times.own_term.max(Some(term));
         times.frame_store = times.frame_store.max(wall).max(due);
         times.frame_lease = times.frame_lease.max(times.lease_now(now));
         (times.frame_store, times.frame_lease)
@@ -181,6 +206,10 @@ impl Times {
         walls.get((walls.len() - 1) / 2).copied()
     }
 
+    fn restart_lease(&mut self, lease: u64, now: u64) {
+        (self.lease, self.lease_at, self.frame_lease) = (lease, now, lease);
+    }
+
     /// Only moves the clock forward: the leader observes its own frames some time after creating them.
     fn raise(&mut self, lease: u64, now: u64) {
         if lease > self.lease_now(now) {
@@ -192,8 +221,15 @@ impl Times {
 #[cfg(test)]
 mod tests {
     use mq_runtime::clock::ManualClock;
+    use mq_store::LogIndex;
 
     use super::*;
+
+    const TERM: Term = Term(1);
+
+    fn id(term: u64, index: u64) -> EntryId {
+        EntryId { term: Term(term), index: LogIndex(index) }
+    }
 
     fn clock() -> (Arc<ManualClock>, GroupClock) {
         let manual = Arc::new(ManualClock::new(1_000));
@@ -206,9 +242,9 @@ mod tests {
         clock.observe_leader(LeaderTimes { lease: 5_000, due: 0 });
         manual.advance(40);
         clock.set_leading(true);
-        assert_eq!(clock.next_frame().1, 5_040);
+        assert_eq!(clock.next_frame(TERM).1, 5_040);
         manual.advance(10);
-        assert_eq!(clock.next_frame().1, 5_050);
+        assert_eq!(clock.next_frame(TERM).1, 5_050);
     }
 
     #[test]
@@ -216,30 +252,49 @@ mod tests {
         let (manual, clock) = clock();
         clock.observe_leader(LeaderTimes { lease: 5_000, due: 0 });
         manual.advance(600_000);
-        clock.observe_voter(5_002);
+        clock.observe_voter(5_002, None);
         assert_eq!(clock.lease_now(), 605_000);
-        clock.observe_voter(700_000);
+        clock.observe_voter(700_000, None);
         assert_eq!(clock.lease_now(), 700_000);
+    }
+
+    #[test]
+    fn first_frame_of_another_leader_sets_the_clock_back() {
+        let (manual, clock) = clock();
+        manual.advance(9_000);
+        let (store, lease) = clock.next_frame(TERM);
+        clock.observe_frame(id(1, 7), store, lease);
+        clock.observe_frame(id(2, 7), store, 5_000);
+        manual.advance(10);
+        clock.observe_frame(id(2, 8), store, 5_001);
+        clock.observe_voter(9_010, Some(id(1, 7)));
+        clock.observe_voter(9_010, Some(id(2, 6)));
+        assert_eq!(clock.next_frame(Term(3)).1, 5_010);
+        clock.observe_voter(5_020, Some(id(2, 7)));
+        assert_eq!(clock.lease_now(), 5_020);
+        clock.forget_lease(Some(id(3, 20)));
+        clock.observe_voter(9_010, Some(id(2, 7)));
+        assert_eq!(clock.lease_now(), 0);
     }
 
     #[test]
     fn own_frames_do_not_slow_the_leader_down() {
         let (manual, clock) = clock();
         clock.set_leading(true);
-        let (store, lease) = clock.next_frame();
+        let (store, lease) = clock.next_frame(TERM);
         manual.advance(100);
-        clock.observe_frame(store, lease);
+        clock.observe_frame(id(1, 1), store, lease);
         assert_eq!(clock.lease_now(), lease + 100);
     }
 
     #[test]
     fn store_time_does_not_decrease_with_the_wall_clock() {
         let (manual, clock) = clock();
-        let first = clock.next_frame().0;
+        let first = clock.next_frame(TERM).0;
         manual.set_wall(first - 500);
-        assert_eq!(clock.next_frame().0, first);
-        clock.observe_frame(first + 9_000, 0);
-        assert_eq!(clock.next_frame().0, first + 9_000);
+        assert_eq!(clock.next_frame(TERM).0, first);
+        clock.observe_frame(id(1, 1), first + 9_000, 0);
+        assert_eq!(clock.next_frame(TERM).0, first + 9_000);
     }
 
     #[test]
@@ -266,9 +321,9 @@ mod tests {
         new.advance(700);
         new.set_wall(1);
         follower.set_leading(true);
-        assert_eq!(follower.next_frame().1, 50_700);
+        assert_eq!(follower.next_frame(TERM).1, 50_700);
         new.advance(300);
-        assert_eq!(follower.next_frame().1, 51_000);
+        assert_eq!(follower.next_frame(TERM).1, 51_000);
     }
 
     #[test]
@@ -364,6 +419,6 @@ mod tests {
         for other in [2, 3] {
             leader.observe_wall(other, 4_600_000);
         }
-        assert_eq!((leader.next_frame().0, leader.due_now()), (4_600_000, 4_600_000));
+        assert_eq!((leader.next_frame(TERM).0, leader.due_now()), (4_600_000, 4_600_000));
     }
 }

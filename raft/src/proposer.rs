@@ -176,7 +176,7 @@ impl Proposer {
             waiters.push(Waiter { items: items.len(), response, admitted });
         }
         let body = builder.finish();
-        let (store_time, lease_time) = self.clock.next_frame();
+        let (store_time, lease_time) = self.clock.next_frame(term);
         let proposal = Proposal {
             kind: FrameKind::Items,
             flags: 0,

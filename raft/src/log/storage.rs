@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
-use mq_store::commit_log::{CommitLog, FlushCallback, FrameKind, LogEntry};
+use mq_store::commit_log::{CommitLog, FlushCallback, FrameKind};
 use mq_store::{EntryId, LogIndex, StoreError, seeded};
 use mq_store::{GroupFiles, GroupMeta};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -81,8 +81,9 @@ impl LogStorage {
     /// Restores the group clock from the newest items frame.
     pub(crate) fn restore_clock(&self) -> Result<(), StoreError> {
         // Include purged frames: after a snapshot install there may be no later one.
-        if let Some(newest) = self.log.last_items(None)? {
-            self.clock.observe_frame(newest.store_time, newest.lease_time);
+        match self.log.last_items(None)? {
+            Some(newest) => self.clock.observe_frame(newest.id, newest.store_time, newest.lease_time),
+            None => self.clock.forget_lease(self.log.last()),
         }
         Ok(())
     }
@@ -295,7 +296,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         self.persist_joined().await?;
         seeded::set_following(frames.iter().any(|frame| frame.expected_head_crc.is_some()));
         let times = frames.iter().map(|frame| &frame.entry).rev().find(|e| e.kind == FrameKind::Items);
-        let times = times.map(|LogEntry { store_time, lease_time, .. }| (*store_time, *lease_time));
+        let times = times.map(|entry| (entry.id(), entry.store_time, entry.lease_time));
         let fatal = self.fatal.clone();
         let done = move |result: Result<(), StoreError>| {
             if let Err(error) = &result {
@@ -306,8 +307,8 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let sizes: Vec<_> = frames.iter().map(|f| (f.entry.index, f.entry.body.len())).collect();
         self.log.append(frames, Box::new(done)).map_err(|e| self.fail(&e))?;
         self.shared.window.lock().extend(&sizes);
-        if let Some((store_time, lease_time)) = times {
-            self.clock.observe_frame(store_time, lease_time);
+        if let Some((id, store_time, lease_time)) = times {
+            self.clock.observe_frame(id, store_time, lease_time);
         }
         Ok(())
     }

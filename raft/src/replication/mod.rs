@@ -189,8 +189,10 @@ impl MemberClient {
             }
         };
         let response = self.send_request(option.hard_ttl(), rpc, |response| response.header.as_ref()).await?;
-        self.endpoint.clock.observe_voter(response.lease_time);
-        convert::vote_response_from_wire(response).map_err(network_error)
+        let lease = response.lease_time;
+        let response = convert::vote_response_from_wire(response).map_err(network_error)?;
+        self.endpoint.clock.observe_voter(lease, response.last_log_id.as_ref().map(entry_id));
+        Ok(response)
     }
 }
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
+use mq_raft::RaftGroup;
 use mq_raft::testkit::{Cluster, Options};
 use mq_runtime::clock::{Clock, SystemClock};
-use mq_store::LogIndex;
 use mq_store::commit_log::FrameKind;
+use mq_store::{LogIndex, Term};
 
 const HOUR: i64 = 3_600_000;
 
@@ -126,5 +127,65 @@ async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() 
     assert!(all[0].len() >= 81, "{} frames", all[0].len());
     assert!(all.iter().all(|times| *times == all[0]), "times differ between members");
     assert_monotonic(&all[0]);
+    cluster.stop().await;
+}
+
+const DOWNTIME: Duration = Duration::from_secs(2);
+
+/// Isolates the leader and restarts the other members after a while, so that only its lease time keeps running. Returns
+/// it, the new leader and its term once that has committed a frame.
+async fn restart_the_quorum(cluster: &mut Cluster) -> (u64, u64, Term) {
+    cluster.propose_anywhere(b"before").await;
+    let (ahead, term) = cluster.leader().await;
+    cluster.isolate(ahead);
+    let others = [ahead % 3 + 1, (ahead + 1) % 3 + 1];
+    for id in others {
+        cluster.kill(id).await;
+    }
+    tokio::time::sleep(DOWNTIME).await;
+    for id in others {
+        cluster.start(id).await.expect("starts again");
+        cluster.isolate(ahead);
+    }
+    let (leader, term) = cluster.leader_after(term).await;
+    cluster.propose(leader, term, b"after").await.expect("commits");
+    (ahead, leader, term)
+}
+
+/// Returns a function that gives the ms by which a later leader's lease time is ahead of that of `leader`.
+fn lead_over(cluster: &Cluster, leader: u64) -> impl Fn(&RaftGroup) -> u128 + use<> {
+    let (since, lease) = (Instant::now(), cluster.group(leader).lease_now());
+    move |later| {
+        u128::from(later.lease_now().saturating_sub(lease)).saturating_sub(since.elapsed().as_millis())
+    }
+}
+
+/// A jump would end the invisible durations of that term early.
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_leads() {
+    let data_dir = tempfile::tempdir().expect("a directory");
+    let (mut cluster, _) = cluster(data_dir.path()).await;
+    let (ahead, leader, _) = restart_the_quorum(&mut cluster).await;
+    let lead = lead_over(&cluster, leader);
+    cluster.heal();
+    let deadline = Instant::now() + Duration::from_secs(10);
+    cluster.group(leader).transfer_leadership(Some(ahead), deadline).await.expect("transfers");
+    let last = cluster.propose_anywhere(b"end").await;
+    assert!(lead(cluster.group(ahead)) < 100, "{} ms ahead", lead(cluster.group(ahead)));
+    cluster.applied(last.id.index.0).await;
+    assert_monotonic(&times(&cluster, ahead));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_votes() {
+    let data_dir = tempfile::tempdir().expect("a directory");
+    let (mut cluster, _) = cluster(data_dir.path()).await;
+    let (_, leader, term) = restart_the_quorum(&mut cluster).await;
+    let lead = lead_over(&cluster, leader);
+    cluster.kill(leader).await;
+    cluster.heal();
+    let (next, _) = cluster.leader_after(term).await;
+    assert!(lead(cluster.group(next)) < 100, "{} ms ahead", lead(cluster.group(next)));
     cluster.stop().await;
 }
