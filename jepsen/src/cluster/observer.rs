@@ -304,10 +304,12 @@ impl Observer {
             if let Some(digest) = self.digest_at_new_mark(group, end, limit).await? {
                 return Ok(digest);
             }
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Returns `None` if retention or a topic deletion made the mark outdated before `end`.
+    /// Returns `None` if, before `end`, retention or a topic deletion made the mark outdated, or a member failed to
+    /// compute it. That happens when the digest is the first read of a corrupt range, which is then repaired.
     async fn digest_at_new_mark(
         &self,
         group: &str,
@@ -326,7 +328,11 @@ impl Observer {
                     Ok(Ok(response)) => {
                         let response = response.into_inner();
                         match response.result.as_ref() {
-                            Some(result) if result.code == 42_800 && Instant::now() < end => return Ok(None),
+                            Some(result)
+                                if matches!(result.code, 42_800 | 50_001) && Instant::now() < end =>
+                            {
+                                return Ok(None);
+                            }
                             Some(result) if result.code != 20_000 => result.message.clone(),
                             _ => {
                                 responses.push((node.clone(), response));
