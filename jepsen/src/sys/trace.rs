@@ -46,6 +46,10 @@ impl Trace {
         let output = PathBuf::from(RUN).join(format!("strace-{pid}-{syncs:?}"));
         let mut command = Command::new("strace");
         command.args(["-f", "-qq", "-e", "trace=fsync,fdatasync"]);
+        if syncs == SyncFault::Fail {
+            // With a status filter, each call is on one line, with its path.
+            command.args(["-y", "--failed-only"]);
+        }
         command.args(syncs.injections().iter().flat_map(|injection| ["-e", injection]));
         command.arg("-o").arg(&output).arg("-p").arg(pid.to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
@@ -63,7 +67,7 @@ impl Trace {
         Ok(Self { strace, output })
     }
 
-    /// Returns whether a fault has been injected.
+    /// Returns whether a fault has been injected, other than into the message index.
     pub fn has_injected(&self) -> bool {
         injected(&self.output)
     }
@@ -76,8 +80,13 @@ impl Trace {
 }
 
 fn injected(output: &Path) -> bool {
-    let text = std::fs::read_to_string(output).unwrap_or_default();
-    text.contains("(INJECTED)") || text.contains("(DELAYED)")
+    std::fs::read_to_string(output).unwrap_or_default().lines().any(is_injection)
+}
+
+/// A broker survives a failed sync of its message index, because it writes that file again from the log.
+fn is_injection(line: &str) -> bool {
+    let is_index = line.contains("/index/") || line.contains("/index>");
+    (line.contains("(INJECTED)") || line.contains("(DELAYED)")) && !is_index
 }
 
 /// Returns whether all threads of the process are traced.
@@ -87,4 +96,17 @@ fn traced(pid: i32) -> bool {
         let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
         status.lines().any(|line| line.strip_prefix("TracerPid:").is_some_and(|tracer| tracer.trim() != "0"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_syncs_of_the_message_index_do_not_count() {
+        let line =
+            |path| format!("71 fsync(9</b2/data/broker-a/{path}>) = -1 EIO (Input/output error) (INJECTED)");
+        assert!(is_injection(&line("commitlog/00000000000000000000")));
+        assert!(!is_injection(&line("index/0-0.run.tmp")) && !is_injection(&line("index")));
+    }
 }
