@@ -20,7 +20,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let shapes = PathBuf::from(std::env::var("OUT_DIR")?).join("shapes.rs");
     std::fs::write(shapes, request_shapes(&descriptors)?)?;
     // Bodies and frames pass through as `Bytes`: no copy between the socket and the log.
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .skip_debug([".raftmq.cluster.v1.Secret"])
+        .compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -52,6 +52,10 @@ pub struct Peer {
     pub port: Port,
 }
 
+/// In the extensions of a request whose connection has authenticated with a node's certificate.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeIdentity;
+
 /// A handle to the connection that carried a request. The default value is a closed connection.
 #[derive(Debug, Clone, Default)]
 pub struct Connection(Weak<Notify>);

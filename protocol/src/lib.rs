@@ -4,6 +4,7 @@
 //! opaque client tokens. Uses no files, sockets, clocks or randomness. Decoders treat input as untrusted and
 //! never panic.
 
+pub mod acl;
 pub mod command;
 mod consumer_group;
 pub mod convert;
@@ -16,6 +17,7 @@ pub mod message;
 pub mod names;
 pub mod placement;
 pub mod shape;
+pub mod signature;
 pub mod sql;
 pub mod token;
 pub mod topic_type;

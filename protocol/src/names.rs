@@ -28,6 +28,9 @@ pub const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 /// Prefix of the consumer group that marks a broker group as retired.
 pub const RETIRED_PREFIX: &str = "%RETIRED%";
 
+/// The DNS name that, by default, marks a certificate as that of a node. Nodes also send it as the TLS server name.
+pub const NODE_CERTIFICATE_NAME: &str = "node.raftmq.internal";
+
 /// Returns the name of the disabled consumer group that marks a broker group as retired.
 #[must_use]
 pub fn retired_marker(broker_group: &str) -> String {

@@ -24,6 +24,11 @@ pub fn of_request(path: &str) -> Option<&'static Shape> {
     Some(REQUESTS[at].1)
 }
 
+/// Returns the paths of all RPCs.
+pub fn paths() -> impl Iterator<Item = &'static str> {
+    REQUESTS.iter().map(|(path, _)| *path)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
