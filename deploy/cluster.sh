@@ -16,6 +16,9 @@
 #   deploy/cluster.sh add-group NAME            add a broker group to every broker, with a rolling restart
 #   deploy/cluster.sh remove-group NAME         remove a group after `mqadmin broker-group retire`, with a rolling restart
 #   deploy/cluster.sh add-gateway NODE          start a gateway (b4 ...) and route all remoting clients through it
+#   deploy/cluster.sh secure [--enforce]        secure a running cluster: two rolling restarts add TLS and the user admin but
+#                                               reject no client; then, with --enforce, a third requires TLS and credentials
+#   deploy/cluster.sh renew-certificates        replace the nodes' certificates and keys, without a restart
 #   deploy/cluster.sh logs [NODE] [-f]          last lines of the logs
 #   deploy/cluster.sh endpoints                 addresses for clients, brokers' APIs and name servers, as NAME=value
 #   deploy/cluster.sh demo [FILE] [--hold]      the demonstration (make demo FILE=...); --hold: leave it running
@@ -26,6 +29,7 @@
 #          --timers NAME    lan (default), wan (for long round trips) or test (wider, for loaded machines)
 #          --groups N|A,B   number (1 to 26) or names of the broker groups; every broker is a member of each (default broker-a)
 #          --pair           every broker group is a master/slave pair on b1 and b2, with its witness on n3
+#          --secure         require TLS and credentials; the CA, certificates and admin.env go to DIR/security
 #          --hosts PATTERN  host name under which the nodes are known, such as localhost; % stands for the node's number
 #          --set KEY=VALUE  an extra setting of the brokers; may be repeated
 #          --network A.B.C  node i listens on A.B.C.i instead of 127.0.0.1; needs --port-base with a number
@@ -47,17 +51,22 @@ NAME_NODES="n1 n2 n3" BROKER_NODES="b1 b2 b3" GATEWAY_NODES=""
 WITNESS_NODE=""
 # Every broker group that the cluster ever had. Its position here decides its remoting port, which is never reused.
 PORT_GROUPS=""
+# See security.sh.
+SECURITY=""
 readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
 # Entries that a member in sync may lack under load.
 readonly LAG_MAX=64
 
 dir=./cluster-data port_base="" timers="" bin="" network="" enter="" groups="" hosts="" wait_s=60
 sets=() given=" " retired=" "
-json=false pair_layout=false hold=false follow=false purge=false signal=KILL file=""
+json=false pair_layout=false secure=false enforce=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,39s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+usage() { sed -n '2,43s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+
+# shellcheck source=deploy/security.sh
+. "$(dirname "${BASH_SOURCE[0]}")/security.sh"
 
 # ---- processes -------------------------------------------------------------------------------------------
 
@@ -195,6 +204,7 @@ name_settings() {
     # shellcheck disable=SC2086 # a list of words
     for group in $(live_groups); do group_settings "$group" $BROKER_NODES; done
   fi
+  security_settings "$1"
   printf '[timers]\nprofile = "%s"\n' "$TIMERS"
 }
 
@@ -224,6 +234,7 @@ broker_settings() {
   printf '[name]\nmembers = ["%s"]\n\n' "$(joined '", "' api $NAME_NODES)"
   # shellcheck disable=SC2086 # a list of words
   for group in $(live_groups); do [[ " $GATEWAY_NODES " == *" $1 "* ]] || group_settings "$group" $listed; done
+  security_settings "$1"
   printf '[timers]\nprofile = "%s"\n' "$TIMERS"
 }
 
@@ -250,8 +261,10 @@ create() {
     *[\"\\]*) fail $USAGE "--dir $dir: the path must not contain a double quote or a backslash" ;;
   esac
   BIN=$(binary_directory)
+  if $secure; then require_security_support; fi
   mkdir -p "$dir"
   dir=$(cd "$dir" && pwd)
+  if $secure; then SECURITY=required; create_secrets; fi
   PORT_BASE=$port_base TIMERS=${timers:-lan} NETWORK=$network ENTER=$enter HOSTS=$hosts BROKER_GROUPS=${groups:-$BROKER_GROUPS}
   if [ "$PORT_BASE" = auto ]; then PORT_BASE=$(free_port_base); fi
   if $pair_layout; then BROKER_NODES="b1 b2" WITNESS_NODE=n3; fi
@@ -266,7 +279,7 @@ create() {
 keep() {
   {
     printf 'NAME_NODES=%q\nBROKER_NODES=%q\nBROKER_GROUPS=%q\nHOSTS=%q\n' "$NAME_NODES" "$BROKER_NODES" "$BROKER_GROUPS" "${HOSTS:-}"
-    printf 'GATEWAY_NODES=%q\nWITNESS_NODE=%q\nPORT_GROUPS=%q\n' "$GATEWAY_NODES" "$WITNESS_NODE" "$PORT_GROUPS"
+    printf 'GATEWAY_NODES=%q\nWITNESS_NODE=%q\nPORT_GROUPS=%q\nSECURITY=%q\n' "$GATEWAY_NODES" "$WITNESS_NODE" "$PORT_GROUPS" "$SECURITY"
     printf 'PORT_BASE=%q\nTIMERS=%q\nBIN=%q\nNETWORK=%q\nENTER=%q\nBROKER_SETS=(' \
       "$PORT_BASE" "$TIMERS" "$BIN" "$NETWORK" "$ENTER"
     if [ ${#BROKER_SETS[@]} -gt 0 ]; then printf '%q ' "${BROKER_SETS[@]}"; fi
@@ -291,6 +304,9 @@ load() {
   [ "$port_base" = auto ] || require_unchanged --port-base "$port_base" "$PORT_BASE"
   if $pair_layout && [ -z "$WITNESS_NODE" ]; then
     fail $USAGE "--pair: the cluster in $dir has no witness; omit the option or use another --dir"
+  fi
+  if $secure && [ "$SECURITY" != required ]; then
+    fail $USAGE "--secure: the cluster in $dir is not secure; deploy/cluster.sh secure changes that"
   fi
   require_unchanged --timers "$timers" "$TIMERS"
   require_unchanged --groups "$groups" "$BROKER_GROUPS"
@@ -321,7 +337,10 @@ launch() {
     n*) program=mqnamesrv ;;
     b*) for pair in ${BROKER_SETS[@]+"${BROKER_SETS[@]}"}; do arguments+=(--set "$pair"); done ;;
   esac
-  rm -f "$dir/$node/pid"
+  rm -f "$dir/$node/pid" "$dir/$node/stopping"
+  if grep -qxF '[node_tls]' "$dir/$node/config.toml"; then
+    sed -n '/^\[node_tls\]$/{n;s/^mode = "\(.*\)"$/\1/p}' "$dir/$node/config.toml" >"$dir/$node/stage"
+  fi
   printf -- '---- %s: start\n' "$(date -u +%FT%TZ)" >>"$dir/$node/log"
   if [ -n "${ENTER:-}" ]; then enter=("$ENTER" "$node"); fi
   if [ -n "$bin" ] || [ ! -f "$dir/$node/bin" ]; then printf '%s\n' "$BIN" >"$dir/$node/bin"; fi
@@ -355,7 +374,7 @@ report_dead() {
 
 mqadmin() {
   # shellcheck disable=SC2086 # a list of words
-  "$BIN/mqadmin" --namesrv "$(joined , api $NAME_NODES)" "$@"
+  as_node --namesrv "$(joined , api $NAME_NODES)" "$@"
 }
 
 # Prints the broker groups that are not known to be retired.
@@ -370,7 +389,7 @@ all_registered() {
   for group in $(live_groups); do
     if grep -qF "\"name\":\"$group\"" "$dir/status.json"; then continue; fi
     # shellcheck disable=SC2086 # a list of words
-    case $("$BIN/mqadmin" --broker "$(joined , api $BROKER_NODES)" --timeout 1s --json group list 2>/dev/null) in
+    case $(as_node --broker "$(joined , api $BROKER_NODES)" --timeout 1s --json group list 2>/dev/null) in
       *"\"%RETIRED%$group\""*) retired+="$group " ;;
       *) missing=1 ;;
     esac
@@ -399,6 +418,7 @@ await_leaders() {
     fi
     sleep 0.1
   done
+  create_administrator
 }
 
 # signal_node NODE SIGNAL; a process that ended in between is not an error
@@ -412,7 +432,7 @@ signal_node() {
 # its remoting clients for 35 s.
 stop_nodes() {
   local node end=$((SECONDS + 50)) left
-  for node in "$@"; do signal_node "$node" TERM; signal_node "$node" CONT; done
+  for node in "$@"; do touch "$dir/$node/stopping" 2>/dev/null || true; signal_node "$node" TERM; signal_node "$node" CONT; done
   while :; do
     left=""
     for node in "$@"; do if alive "$node"; then left+=" $node"; fi; done
@@ -424,7 +444,7 @@ stop_nodes() {
     fi
     sleep 0.05
   done
-  for node in "$@"; do rm -f "$dir/$node/pid"; done
+  for node in "$@"; do rm -f "$dir/$node/pid" "$dir/$node/stopping"; done
 }
 
 # ---- commands --------------------------------------------------------------------------------------------
@@ -432,6 +452,7 @@ stop_nodes() {
 command_prepare() {
   if [ -f "$dir/cluster.env" ]; then fail $FAILED "$dir is a cluster already"; fi
   create
+  explain_security
 }
 
 command_up() {
@@ -441,6 +462,7 @@ command_up() {
   # shellcheck disable=SC2086 # the lists of nodes are words
   await_leaders $NAME_NODES $BROKER_NODES
   if [ "$wait_s" -gt 0 ]; then show; fi
+  explain_security
 }
 
 show() {
@@ -815,6 +837,7 @@ command_endpoints() {
     "$(joined , client $BROKER_NODES)" "$(joined , api $BROKER_NODES)" "$(joined , api $NAME_NODES)" "$BIN"
   # shellcheck disable=SC2086 # a list of words
   printf "NAMESRV_ADDR='%s'\n" "$(joined ';' api $NAME_NODES)"
+  if mutual_tls; then printf 'TLS_CA=%s\nADMIN_ENV=%s\n' "$dir/security/ca.pem" "$dir/security/admin.env"; fi
 }
 
 command_down() {
@@ -857,6 +880,8 @@ while [ $# -gt 0 ]; do
     --wait) wait_s=$(value "$@"); shift ;;
     --signal) signal=$(value "$@"); signal=${signal#SIG}; shift ;;
     --pair) pair_layout=true ;;
+    --secure) secure=true ;;
+    --enforce) enforce=true ;;
     --json) json=true ;;
     --hold) hold=true ;;
     --purge) purge=true ;;
@@ -908,17 +933,17 @@ for pair in ${sets[@]+"${sets[@]}"}; do
 done
 for option in $given; do
   case $command:$option in
-    kill:--signal | status:--json | demo:--json | demo:--hold | down:--purge | logs:-f | logs:--follow) ;;
-    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | demo:--set | demo:--pair | demo:--groups | demo:--hosts | demo:--network | demo:--enter)
+    kill:--signal | status:--json | demo:--json | demo:--hold | down:--purge | logs:-f | logs:--follow | secure:--enforce) ;;
+    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | *:--enforce | demo:--secure | demo:--set | demo:--pair | demo:--groups | demo:--hosts | demo:--network | demo:--enter)
       fail $USAGE "$command does not take $option (deploy/cluster.sh --help)" ;;
-    prepare:--wait | status:--wait | kill:--wait | logs:--wait | endpoints:--wait | down:--wait | demo:--wait)
+    prepare:--wait | status:--wait | kill:--wait | logs:--wait | endpoints:--wait | down:--wait | demo:--wait | renew-certificates:--wait)
       say "warning: --wait has no effect on $command" >&2 ;;
   esac
 done
 
 case $command in
   kill | start | restart | add-node | replace-node) if [ -z "$node" ]; then fail $USAGE "$command needs a node: $NAME_NODES $BROKER_NODES"; fi ;;
-  add-gateway) [ "$wait_s" -gt 0 ] || fail $USAGE "$command cannot do without waiting" ;;
+  add-gateway | secure) [ "$wait_s" -gt 0 ] || fail $USAGE "$command cannot do without waiting" ;;
   add-group | remove-group)
     [[ $node =~ ^[A-Za-z0-9_-]{1,64}$ ]] || fail $USAGE "$command needs a name of 1 to 64 letters, digits, - and _, not '$node'"
     [ "$wait_s" -gt 0 ] || fail $USAGE "$command cannot do without waiting"
@@ -941,6 +966,8 @@ case $command in
   add-group) command_add_group "$node" ;;
   remove-group) command_remove_group "$node" ;;
   add-gateway) command_add_gateway "$node" ;;
+  secure) command_secure ;;
+  renew-certificates) command_renew_certificates ;;
   logs) command_logs "$node" ;;
   endpoints) command_endpoints ;;
   demo) command_demo ;;
