@@ -5,16 +5,23 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use mq_protocol::signature::SigningKey;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{Frame, codec};
 
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for S {}
+
 /// One connection to a server. It is meant for tests, and keeps every frame until it is asked for.
-#[derive(Debug)]
 pub struct Client {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
+    credentials: Option<(String, SigningKey)>,
     input: BytesMut,
     unclaimed: VecDeque<Frame>,
     last_opaque: i32,
@@ -22,19 +29,36 @@ pub struct Client {
     pub timeout: Duration,
 }
 
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").field("last_opaque", &self.last_opaque).finish_non_exhaustive()
+    }
+}
+
 impl Client {
-    /// Connects to `host:port`.
+    /// Connects to `host:port` in plaintext.
     pub async fn connect(address: &str) -> io::Result<Self> {
-        let limit = Duration::from_secs(30);
-        let stream = timeout(limit, TcpStream::connect(address)).await??;
+        let stream = timeout(DEFAULT_TIMEOUT, TcpStream::connect(address)).await??;
         stream.set_nodelay(true)?;
-        Ok(Self {
-            stream,
+        Ok(Self::over(stream))
+    }
+
+    /// Uses an open connection, such as a TLS stream.
+    pub fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + Sync + 'static) -> Self {
+        Self {
+            stream: Box::new(stream),
+            credentials: None,
             input: BytesMut::new(),
             unclaimed: VecDeque::new(),
             last_opaque: 0,
-            timeout: limit,
-        })
+            timeout: DEFAULT_TIMEOUT,
+        }
+    }
+
+    /// Signs every later request with these credentials.
+    #[must_use]
+    pub fn signed(self, access_key: &str, secret: &str) -> Self {
+        Self { credentials: Some((access_key.to_owned(), SigningKey::new(secret))), ..self }
     }
 
     /// Sends a request and returns its response.
@@ -48,6 +72,9 @@ impl Client {
         if !frame.is_response {
             self.last_opaque += 1;
             frame.opaque = self.last_opaque;
+            if let Some((access_key, key)) = &self.credentials {
+                key.sign_fields(access_key, &mut frame.fields, &frame.body);
+            }
         }
         self.send_bytes(&codec::encode(&frame).map_err(io::Error::other)?).await?;
         Ok(frame.opaque)
@@ -55,7 +82,9 @@ impl Client {
 
     /// Writes bytes that need not be a valid frame.
     pub async fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        timeout(self.timeout, self.stream.write_all(bytes)).await?
+        timeout(self.timeout, self.stream.write_all(bytes)).await??;
+        // A TLS stream buffers what the socket did not take.
+        timeout(self.timeout, self.stream.flush()).await?
     }
 
     /// Waits for the response to an earlier request.
