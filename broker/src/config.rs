@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub use self::consume::ConsumeSection;
 pub use self::remoting::{PortSection, RemotingSection};
 
-use crate::tls::TlsSection;
+use crate::tls::{NodeTlsSection, TlsSection};
 
 /// Settings of a broker. Durations and sizes are integers in the stated unit, or strings such as `"30s"` and
 /// `"64MiB"`.
@@ -64,8 +64,10 @@ pub struct Config {
     pub disk: DiskSection,
     /// Message retention.
     pub retention: RetentionSection,
-    /// TLS on the client port and for remoting clients.
+    /// TLS for clients, administrators and monitoring.
     pub tls: TlsSection,
+    /// Mutual TLS between nodes.
+    pub node_tls: NodeTlsSection,
     /// Automatic renewal of invisible durations.
     pub consume: ConsumeSection,
     /// RocketMQ's remoting protocol.
@@ -349,6 +351,7 @@ impl Default for Config {
             disk: DiskSection::default(),
             retention: RetentionSection::default(),
             tls: TlsSection::default(),
+            node_tls: NodeTlsSection::default(),
             consume: ConsumeSection::default(),
             remoting: RemotingSection::default(),
         }

@@ -32,7 +32,7 @@ use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
 use crate::service::{AdminService, BrokerService, members};
-use crate::tls::{Security, TlsError};
+use crate::tls::{Tls, TlsError};
 
 const METRICS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ pub enum StartError {
     /// A broker group failed to start.
     #[error(transparent)]
     Raft(#[from] mq_raft::StartError),
-    /// The client port's TLS certificate could not be loaded.
+    /// A TLS certificate, key or CA file could not be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
@@ -89,14 +89,25 @@ impl std::fmt::Debug for Broker {
 impl Broker {
     /// Starts the broker and returns once it accepts connections. Groups form and elect leaders in the
     /// background; see [`Broker::readiness`]. Later fatal errors are reported to `shutdown`.
-    pub async fn start(mut config: Config, mut deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
+    pub async fn start(config: Config, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
+        Self::start_with(config, deps, shutdown, |_| {}).await
+    }
+
+    /// Like [`Broker::start`], but passes the certificates to `on_tls` before the groups start, which can take long.
+    pub async fn start_with(
+        mut config: Config,
+        mut deps: Deps,
+        shutdown: Shutdown,
+        on_tls: impl FnOnce(&Tls),
+    ) -> Result<Self, StartError> {
         config.validate()?;
         let connections = Connections::within_limits(&config)?;
         deps.fs.create_dir_all(&config.data)?;
         let lock = DataLock::acquire(&*deps.fs, &config.data)?;
-        let security = Security::new(&config.tls, &*deps.fs, &config.data, &own_hosts(&config))?;
+        let tls = Tls::load(&config.tls, &config.node_tls, &*deps.fs, &config.data, &own_hosts(&config))?;
+        on_tls(&tls);
         let ports = Ports::bind(&config).await?;
-        let transport = Transport::bind(&config.raft_listen).await?;
+        let transport = Transport::bind_with_tls(&config.raft_listen, tls.nodes().clone()).await?;
         let bound = BoundAddresses {
             client: ports.client.address(),
             api: ports.api.address(),
@@ -111,12 +122,13 @@ impl Broker {
         disk.measure(&config.data);
         let run = Arc::clone(&disk).run(config.data.clone(), tasks.token());
         tasks.spawn("disk usage", OnError::StopProcess, run);
-        let services = Arc::new(Services::new(&config, &deps, disk, tasks.clone()));
+        tasks.spawn("TLS files", OnError::StopProcess, tls.clone().keep_reloading(tasks.token()));
+        let services = Arc::new(Services::new(&config, &deps, disk, tasks.clone(), tls));
         services.service.metrics.open_files_max(connections.files);
         services.spawn_routing_tasks();
         let (started, leaving) = (CancellationToken::new(), tasks.token().child_token());
         ports.publish(&services.service, &leaving);
-        let listeners = ports.serve(&services.admin, connections, &security, &started);
+        let listeners = ports.serve(&services.admin, connections, &started);
         if let Err(error) = start::start_groups(&config, &deps, &transport, &services).await {
             // Release the files and ports of the groups that did start.
             tasks.shutdown().stop();
@@ -179,6 +191,7 @@ impl Broker {
     /// Registers the broker's metrics.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.service().metrics.register(registry);
+        self.service().tls.register_metrics(registry);
     }
 
     /// Returns a closure that computes the `/readyz` response.
@@ -265,10 +278,10 @@ struct Services {
 }
 
 impl Services {
-    fn new(config: &Config, deps: &Deps, disk: Arc<DiskMonitor>, tasks: Tasks) -> Self {
+    fn new(config: &Config, deps: &Deps, disk: Arc<DiskMonitor>, tasks: Tasks, tls: Tls) -> Self {
         let address = own_client_address(config);
         let (store_host, clock) = (store_host(&address), Arc::clone(&deps.clock));
-        let service = Arc::new(BrokerService::new(config, address, store_host, clock, tasks));
+        let service = Arc::new(BrokerService::new(config, address, store_host, clock, tasks, tls));
         let (settings, members) = (config.retention.clone(), Arc::default());
         let retention = Arc::new(Retention { settings, disk: config.disk.clone(), members });
         let (broker, random) = (Arc::clone(&service), deps.random.clone());

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_node::listener::{Bound, Limits, Listener, Remoting};
-use mq_node::tls::Security;
 use mq_protocol::cluster::kv_server::KvServer;
 use mq_protocol::cluster::registry_admin_server::RegistryAdminServer;
 use mq_protocol::cluster::registry_server::RegistryServer;
@@ -39,13 +38,7 @@ pub(crate) fn watchers() -> Arc<Semaphore> {
 }
 
 /// Serves the API on `bound`. A request that outlives its `grpc-timeout` is cancelled.
-pub(crate) fn serve(
-    bound: Bound,
-    node: &Arc<Node>,
-    config: &Config,
-    connections_max: u32,
-    security: Security,
-) -> Listener {
+pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections_max: u32) -> Listener {
     let limits = Limits {
         queue_excess: true,
         streams: 1_024,
@@ -58,9 +51,12 @@ pub(crate) fn serve(
     let handler = RemotingApi::new(node.clone(), config, bound.address().port()).into_handler();
     let permits = Arc::new(Semaphore::new(connections_max as usize));
     // The Java 5 client connects to every name server and stays silent on all but one.
-    let remoting = Remoting { handshake_timeout: IDLE_TIMEOUT, ..Remoting::new(security, permits, handler) };
+    let remoting = Remoting {
+        handshake_timeout: IDLE_TIMEOUT,
+        ..Remoting::new(node.tls.clients().clone(), permits, handler)
+    };
     let bound = bound.with_remoting(remoting);
-    bound.serve_with(limits, Security::off(), move |request: http::Request<_>| {
+    bound.serve_with(limits, node.tls.api(), move |request: http::Request<_>| {
         let timeout =
             request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));
         let response = routes.clone().call(request);

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mq_node::tls::TlsSection;
+use mq_node::tls::{NodeTlsSection, TlsSection};
 use mq_raft::{GroupConfig, Limits as RaftLimits, MemberConfig, Role};
 pub use mq_raft::{GroupSection, TimerProfile, TimersSection};
 use mq_runtime::config_file::in_range;
@@ -42,8 +42,10 @@ pub struct Config {
     pub limits: Limits,
     /// The Raft log. Its layout is fixed when the group is created.
     pub log: LogSection,
-    /// TLS for remoting clients. gRPC on the API port is always plaintext.
+    /// TLS for clients, administrators and monitoring.
     pub tls: TlsSection,
+    /// Mutual TLS between nodes.
+    pub node_tls: NodeTlsSection,
 }
 
 /// `[name]`: the members of the name servers' Raft group.
@@ -154,6 +156,7 @@ impl Default for Config {
             limits: Limits::default(),
             log: LogSection::default(),
             tls: TlsSection::default(),
+            node_tls: NodeTlsSection::default(),
         }
     }
 }
@@ -189,6 +192,7 @@ impl Config {
             limits,
             log,
             tls,
+            node_tls,
         } = self;
         for (key, value) in [("cluster", cluster), ("node", node)] {
             if value.is_empty() || value.len() > 64 || !value.chars().all(is_name_char) {
@@ -208,6 +212,7 @@ impl Config {
         broker.validate(node, *join)?;
         limits.validate()?;
         tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
+        node_tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
         log.validate()
     }
 

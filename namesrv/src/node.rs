@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_node::ChannelPool;
+use mq_node::tls::Tls;
 use mq_raft::{Leadership, RaftGroup};
 use mq_runtime::clock::Clock;
 use mq_runtime::random::Random;
@@ -36,6 +37,7 @@ pub struct Node {
     pub contact: Contact,
     /// Connections to the other name servers.
     pub peers: ChannelPool,
+    pub tls: Tls,
     pub clock: Arc<dyn Clock>,
     /// Source of digest mark ids.
     pub random: Random,

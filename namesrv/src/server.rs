@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_node::listener::{Bound, Listener, Port};
-use mq_node::tls::{Security, TlsError};
+use mq_node::tls::{Tls, TlsError};
 use mq_node::{ChannelPool, Deps};
 use mq_raft::{
     ApplyDeps, Deps as RaftDeps, Fatal, LeaderInfo, RaftGroup, StartError as RaftStartError, Transport,
@@ -51,7 +51,7 @@ pub enum StartError {
     /// The open-file limit is too low.
     #[error(transparent)]
     Files(#[from] FileLimitError),
-    /// The TLS certificate could not be loaded.
+    /// A TLS certificate, key or CA file could not be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
@@ -122,9 +122,9 @@ impl NameServer {
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
         let own = config.name.members.iter().find(|member| member.node == config.node);
         let host = own.and_then(|own| Some(own.api.rsplit_once(':')?.0.to_owned()));
-        let security = Security::new(&config.tls, deps.fs.as_ref(), &config.data, host.as_slice())?;
+        let tls = Tls::load(&config.tls, &config.node_tls, deps.fs.as_ref(), &config.data, host.as_slice())?;
         let bound = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
-        let transport = Transport::bind(&config.raft_listen).await?;
+        let transport = Transport::bind_with_tls(&config.raft_listen, tls.nodes().clone()).await?;
         let (state, metrics) = (NameState::default(), NameMetrics::default());
         let (space, witnesses) =
             (Arc::new(DiskSpace::new(config.limits.free_bytes_min)), Arc::<Witnesses>::default());
@@ -154,7 +154,8 @@ impl NameServer {
             state,
             liveness: Liveness::new(config.limits.lost_after_ms),
             contact: Contact::new(config.limits.route_age_ms_max),
-            peers: ChannelPool::default(),
+            peers: ChannelPool::new(tls.nodes().clone()),
+            tls,
             clock: deps.clock,
             random: deps.random,
             leader_wait: Duration::from_millis(config.limits.leader_wait_ms),
@@ -165,10 +166,11 @@ impl NameServer {
         tasks.spawn("contact", OnError::Log, background::contact(node.clone(), tasks.token()));
         tasks.spawn("expiry", OnError::Log, background::expiry(node.clone(), tasks.token()));
         tasks.spawn("sweep", OnError::Log, sweep::run(node.clone(), tasks.token()));
+        tasks.spawn("TLS files", OnError::Log, node.tls.clone().keep_reloading(tasks.token()));
         node.raft.set_capacity_check(space.clone());
         tasks.spawn("disk", OnError::Log, space.watch(node.raft.clone(), config.data.clone(), tasks.token()));
         let api_address = bound.address();
-        let api = api::serve(bound, &node, config, connections, security);
+        let api = api::serve(bound, &node, config, connections);
         Ok(Self { node, transport, api, api_address, tasks, _lock: lock })
     }
 
@@ -187,6 +189,7 @@ impl NameServer {
     /// Registers the server's metrics.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.node.metrics.register(registry);
+        self.node.tls.register_metrics(registry);
     }
 
     /// Returns the `/readyz` check, which passes while this node is in contact with a quorum and can serve

@@ -7,34 +7,41 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::tls::NodeTls;
+
+/// Limits the TCP handshake. The TLS handshake has a limit of its own.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Interval and timeout of HTTP/2 pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// The pool is emptied at this size. Addresses come from Raft memberships, so it is not reached in practice.
 const CHANNELS_MAX: usize = 256;
 
-/// Caches one channel per address.
+/// Caches one channel per address. The default value connects in plaintext.
 #[derive(Debug, Default)]
 pub struct ChannelPool {
     channels: Mutex<HashMap<String, Channel>>,
+    tls: NodeTls,
 }
 
 impl ChannelPool {
+    /// Creates a pool that connects as `tls` prescribes.
+    pub fn new(tls: NodeTls) -> Self {
+        Self { channels: Mutex::default(), tls }
+    }
+
     /// Returns the channel to `host:port`, which connects on first use, or `None` if the address is malformed.
     pub fn get(&self, address: &str) -> Option<Channel> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Some(channel.clone());
         }
-        let channel = Endpoint::from_shared(format!("http://{address}"))
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .ok()?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .initial_stream_window_size(1 << 20)
-            .initial_connection_window_size(8 << 20)
-            .connect_lazy();
+            .initial_connection_window_size(8 << 20);
+        let channel = self.tls.channel(endpoint, CONNECT_TIMEOUT);
         if channels.len() >= CHANNELS_MAX {
             channels.clear();
         }

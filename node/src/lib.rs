@@ -4,8 +4,11 @@
 
 mod channel_pool;
 mod compat;
+pub mod exposure;
 pub mod listener;
+pub mod monitoring;
 pub mod startup;
+mod throttle;
 pub mod tls;
 
 pub use channel_pool::{ChannelPool, request_not_sent};

@@ -1,6 +1,6 @@
 //! A listener for HTTP/2 and remoting, with optional TLS. It runs one task per connection and limits their number.
 //!
-//! Every HTTP request carries a [`Peer`] and a [`Connection`] in its extensions.
+//! Every HTTP request carries a [`Peer`] and a [`Connection`] in its extensions, and a [`NodeIdentity`] if a node sent it.
 
 mod handshake;
 
@@ -23,11 +23,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
+pub use self::handshake::accept_node;
+pub(crate) use self::handshake::starts_with_tls;
 use self::handshake::{Protocol, handshake};
 use crate::tls::Security;
 
 /// Time for a new connection to complete the TLS handshake, if any, and send the preface.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Streams that a peer may reset before they are accepted. Every request that times out while this process is
 /// paused leaves one, and exceeding the limit closes the connection.
 const PENDING_RESETS_MAX: usize = 4_096;
@@ -309,9 +311,12 @@ impl<H: Handler> Server<H> {
     async fn serve_connection(&self, stream: sockets::Connection, peer: Peer, permit: OwnedSemaphorePermit) {
         let (address, remoting) = (peer.address, self.remoting.as_ref());
         let timeout = remoting.map_or(HANDSHAKE_TIMEOUT, |remoting| remoting.handshake_timeout);
-        let handshake = handshake(stream, &self.security, remoting.map(|remoting| &remoting.security));
+        let handshake =
+            handshake(stream, address, &self.security, remoting.map(|remoting| &remoting.security));
         match (self.stop.run_until_cancelled(tokio::time::timeout(timeout, handshake)).await, remoting) {
-            (Some(Ok(Some((Protocol::Http2, stream)))), _) => self.serve_http2(stream, peer).await,
+            (Some(Ok(Some((Protocol::Http2(node), stream)))), _) => {
+                self.serve_http2(stream, peer, node).await
+            }
             (Some(Ok(Some((Protocol::Remoting, stream)))), Some(remoting)) => {
                 drop(permit);
                 match remoting.permits.try_acquire() {
@@ -329,13 +334,16 @@ impl<H: Handler> Server<H> {
         }
     }
 
-    async fn serve_http2(&self, stream: Box<dyn Io>, peer: Peer) {
+    async fn serve_http2(&self, stream: Box<dyn Io>, peer: Peer, node: Option<NodeIdentity>) {
         // Dropped on return, which marks every `Connection` handle as closed.
         let close_requested = Arc::default();
         let connection = Connection::new(&close_requested);
         let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
             request.extensions_mut().insert(peer);
             request.extensions_mut().insert(connection.clone());
+            if let Some(node) = node {
+                request.extensions_mut().insert(node);
+            }
             (self.handler)(request)
         });
         let serving = http2::Builder::new(TokioExecutor::new())

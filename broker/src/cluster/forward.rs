@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mq_node::tls::NodeTls;
 use mq_node::{ChannelPool, request_not_sent};
 use mq_protocol::headers::{self, LeaderHint};
 use mq_raft::{LeaderInfo, Leadership};
@@ -76,6 +77,12 @@ impl Forwarder {
     /// Creates a forwarder for the named node. A request waits at most `leader_wait` for a leader.
     pub fn new(node: String, leader_wait: Duration) -> Self {
         Self { node, leader_wait, channels: ChannelPool::default(), legacy: Arc::default() }
+    }
+
+    /// Connects to other nodes as `tls` prescribes instead of in plaintext.
+    #[must_use]
+    pub fn with_tls(self, tls: NodeTls) -> Self {
+        Self { channels: ChannelPool::new(tls), ..self }
     }
 
     /// Returns this node's name.

@@ -40,6 +40,7 @@ impl Config {
         self.retention.validate(self.log.segment_size)?;
         validate_consume(&self.consume)?;
         self.tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
+        self.node_tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
         self.validate_remoting()?;
         self.limits.validate()
     }

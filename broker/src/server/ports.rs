@@ -16,7 +16,6 @@ use crate::frontend;
 use crate::frontend::remoting::{self, RemotingFrontend};
 use crate::open_files::Connections;
 use crate::service::{AdminService, BrokerService};
-use crate::tls::Security;
 
 /// Clients with `vipChannelEnabled` subtract this from the port in a route.
 const VIP_OFFSET: u16 = 2;
@@ -100,9 +99,9 @@ impl Ports {
         self,
         admin: &Arc<AdminService>,
         connections: Connections,
-        security: &Security,
         started: &CancellationToken,
     ) -> Listeners {
+        let (tls, security) = (&admin.broker.tls, admin.broker.tls.clients());
         let frontend = RemotingFrontend::new(admin);
         let permits = Arc::new(Semaphore::new(connections.client as usize));
         let remoting =
@@ -125,7 +124,7 @@ impl Ports {
             security.clone(),
             started.clone(),
         ));
-        all.push(frontend::serve(api, api_routes, connections.api, Security::off(), started.clone()));
+        all.push(frontend::serve(api, api_routes, connections.api, tls.api(), started.clone()));
         Listeners { all, routes }
     }
 }

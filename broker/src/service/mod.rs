@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, TryFutureExt as _};
+use mq_node::tls::Tls;
 use mq_runtime::clock::Clock;
 use mq_runtime::tasks::Tasks;
 use tokio::sync::Semaphore;
@@ -62,6 +63,7 @@ pub struct BrokerService {
     pub(crate) deliveries: DeliveryTracker,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tasks: Tasks,
+    pub(crate) tls: Tls,
     /// The address at which clients reach this node.
     pub(crate) client_address: String,
     /// The store host in records that this node writes.
@@ -84,9 +86,10 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    fn new(config: &Config) -> Self {
+    fn new(config: &Config, tls: &Tls) -> Self {
         let leader_wait = Duration::from_millis(config.limits.leader_wait_ms_max);
-        let forwarder = Arc::new(Forwarder::new(config.node.clone(), leader_wait));
+        let forwarder =
+            Arc::new(Forwarder::new(config.node.clone(), leader_wait).with_tls(tls.nodes().clone()));
         let name_servers = Arc::new(NameServers::new(config.name.members.clone(), Arc::clone(&forwarder)));
         let groups = Arc::new(Groups::new(config.data_groups().map(|group| group.name.clone())));
         let local = Arc::clone(&groups);
@@ -107,10 +110,11 @@ impl BrokerService {
         store_host: SocketAddr,
         clock: Arc<dyn Clock>,
         tasks: Tasks,
+        tls: Tls,
     ) -> Self {
         Self {
             config: config.clone(),
-            cluster: Arc::new(ClusterView::new(config)),
+            cluster: Arc::new(ClusterView::new(config, &tls)),
             clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
             producers: Arc::default(),
             sessions: Arc::default(),
@@ -118,6 +122,7 @@ impl BrokerService {
             deliveries: DeliveryTracker::new(config.consume.renewed_invisible_ms),
             clock,
             tasks,
+            tls,
             client_address,
             store_host,
             relayed_heartbeats: Arc::new(Semaphore::new(RELAYED_HEARTBEATS_MAX)),

@@ -1,40 +1,53 @@
 //! Detects TLS and the protocol of a new connection from its first bytes.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use mq_runtime::sockets;
-use tokio::io::{AsyncRead, AsyncReadExt as _};
+use rustls::server::Acceptor;
+use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-use super::{HANDSHAKE_TIMEOUT, Io};
-use crate::tls::Security;
+use super::{HANDSHAKE_TIMEOUT, Io, NodeIdentity};
+use crate::tls::{self, NodeTls, NodeTlsMode, Security};
 
 pub(super) const HTTP2_PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// First byte of a TLS connection (a handshake record). It cannot start an HTTP/2 preface.
-const TLS_HANDSHAKE: u8 = 22;
 /// First byte of a remoting frame, whose length is below 16 MiB.
 const REMOTING: u8 = 0;
+/// Size of the buffer below each TLS connection. rustls itself reads 4 KiB at a time.
+const READ_BUFFER_BYTES: usize = 32 << 10;
 
 pub(super) enum Protocol {
-    Http2,
+    Http2(Option<NodeIdentity>),
     Remoting,
 }
+
+type Started = StartHandshake<BufReader<sockets::Connection>>;
 
 /// Returns the protocol and its stream, or `None` if the connection must be closed.
 ///
 /// `remoting` is `None` if the port does not serve that protocol.
 pub(super) async fn handshake(
     mut stream: sockets::Connection,
+    peer: SocketAddr,
     http2: &Security,
     remoting: Option<&Security>,
 ) -> Option<(Protocol, Box<dyn Io>)> {
-    let mut first = [0];
-    stream.stream().peek(&mut first).await.ok().filter(|&len| len == 1)?;
-    if first != [TLS_HANDSHAKE] {
+    let nodes = http2.nodes();
+    if !starts_with_tls(&stream).await? {
         let first = stream.read_u8().await.ok()?;
         let security = if first == REMOTING { remoting? } else { http2 };
         if !security.allows_plaintext() {
-            tracing::debug!("rejected a plaintext connection: tls.mode is `required`");
+            match security.nodes().mode() {
+                NodeTlsMode::Required => {
+                    nodes.warn_rejected(
+                        peer,
+                        "it uses plaintext, but tls.mode and node_tls.mode are `required`",
+                    );
+                }
+                _ => tracing::debug!("rejected a plaintext connection: tls.mode is `required`"),
+            }
             return None;
         }
         if first == REMOTING {
@@ -42,15 +55,53 @@ pub(super) async fn handshake(
         }
         return replay(first, stream).await;
     }
-    let acceptor = http2.acceptor().or(remoting.and_then(Security::acceptor))?;
-    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await.ok()?;
+    let deadline = tokio::time::Instant::now() + HANDSHAKE_TIMEOUT;
+    let started =
+        tokio::time::timeout_at(deadline, read_client_hello(stream, READ_BUFFER_BYTES)).await.ok()??;
+    if nodes.is_node_name(started.client_hello().server_name()) {
+        let stream = tokio::time::timeout_at(deadline, nodes.accept(started, peer)).await.ok()??;
+        return Some((Protocol::Http2(Some(NodeIdentity)), expect_preface(&[], stream).await?));
+    }
+    let config = http2.config().or_else(|| remoting?.config())?;
+    let accepted = tokio::time::timeout_at(deadline, started.into_stream(config)).await.ok()?;
     let mut stream = accepted.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok()?;
     let first = stream.read_u8().await.ok()?;
-    if first == REMOTING { remoting? } else { http2 }.acceptor()?;
+    if first == REMOTING { remoting? } else { http2 }.config()?;
     if first == REMOTING {
-        reset_on_close(stream.get_ref().0.stream());
+        reset_on_close(stream.get_ref().0.get_ref().stream());
     }
     replay(first, stream).await
+}
+
+/// Returns the HTTP/2 stream of a connection to a port that only nodes may use, or `None` if it must be closed. The
+/// caller sets the deadline.
+pub async fn accept_node(
+    stream: sockets::Connection,
+    peer: SocketAddr,
+    tls: &NodeTls,
+) -> Option<Box<dyn Io>> {
+    if starts_with_tls(&stream).await? {
+        let started = read_client_hello(stream, NodeTls::READ_BUFFER_BYTES).await?;
+        expect_preface(&[], tls.accept(started, peer).await?).await
+    } else if tls.mode() == NodeTlsMode::Required {
+        tls.warn_rejected(peer, "it uses plaintext, but node_tls.mode is `required`");
+        None
+    } else {
+        expect_preface(&[], stream).await
+    }
+}
+
+/// Waits for the first byte without consuming it. Returns `None` if the connection ends first.
+pub(crate) async fn starts_with_tls(stream: &sockets::Connection) -> Option<bool> {
+    let mut first = [0];
+    stream.stream().peek(&mut first).await.ok().filter(|&len| len == 1)?;
+    Some(first == [tls::FIRST_BYTE])
+}
+
+async fn read_client_hello(stream: sockets::Connection, buffer_bytes: usize) -> Option<Started> {
+    let started =
+        LazyConfigAcceptor::new(Acceptor::default(), BufReader::with_capacity(buffer_bytes, stream));
+    started.await.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok()
 }
 
 /// Makes the kernel reset the connection when the process dies. Java 4 clients fail their pending requests at once
@@ -63,16 +114,22 @@ fn reset_on_close(stream: &TcpStream) {
 
 /// Returns a stream that starts again with `first`. For HTTP/2, it checks and replays the whole preface.
 async fn replay(first: u8, stream: impl Io + 'static) -> Option<(Protocol, Box<dyn Io>)> {
-    let (mut reader, writer) = tokio::io::split(stream);
-    let (protocol, consumed) = if first == REMOTING {
-        (Protocol::Remoting, [REMOTING].as_slice())
-    } else {
-        let first = [first];
-        let mut input = first.as_slice().chain(&mut reader);
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preface(&mut input)).await.ok()?.then_some(())?;
-        (Protocol::Http2, HTTP2_PREFACE.as_slice())
-    };
-    Some((protocol, Box::new(tokio::io::join(consumed.chain(reader), writer))))
+    if first != REMOTING {
+        return Some((Protocol::Http2(None), expect_preface(&[first], stream).await?));
+    }
+    Some((Protocol::Remoting, prepend(&[REMOTING], stream)))
+}
+
+/// Checks the HTTP/2 preface, of which `consumed` has been read, and returns a stream that starts again with it.
+async fn expect_preface(consumed: &[u8], mut stream: impl Io + 'static) -> Option<Box<dyn Io>> {
+    let mut input = consumed.chain(&mut stream);
+    let valid = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preface(&mut input)).await.ok()?;
+    valid.then(|| prepend(HTTP2_PREFACE, stream))
+}
+
+fn prepend(consumed: &'static [u8], stream: impl Io + 'static) -> Box<dyn Io> {
+    let (reader, writer) = tokio::io::split(stream);
+    Box::new(tokio::io::join(consumed.chain(reader), writer))
 }
 
 /// Consumes the HTTP/2 preface. Returns false as soon as the input differs from it.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_node::tls::NodeTls;
 use mq_protocol::cluster::raft_append_client::RaftAppendClient;
 use mq_protocol::cluster::raft_bulk_client::RaftBulkClient;
 use mq_protocol::cluster::raft_control_client::RaftControlClient;
@@ -43,12 +44,13 @@ impl Peer {
 #[derive(Debug)]
 pub(crate) struct Peers {
     runtime: Handle,
+    tls: NodeTls,
     by_address: Mutex<BTreeMap<String, Arc<Peer>>>,
 }
 
 impl Peers {
-    pub(crate) fn new(runtime: Handle) -> Self {
-        Self { runtime, by_address: Mutex::default() }
+    pub(crate) fn new(runtime: Handle, tls: NodeTls) -> Self {
+        Self { runtime, tls, by_address: Mutex::default() }
     }
 
     /// Returns the cached connections to `address`. They connect on first use and reconnect after a failure.
@@ -66,8 +68,6 @@ impl Peers {
     pub(crate) fn connect_uncached(&self, address: &str) -> Result<Arc<Peer>, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|e| format!("invalid address {address:?}: {e}"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
             // Without keepalives, TCP retransmission backoff would delay recovery by about the length of a
             // partition.
             .http2_keep_alive_interval(Duration::from_secs(1))
@@ -79,7 +79,8 @@ impl Peers {
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(FRAME_SIZE);
         let _entered = self.runtime.enter();
-        let (control, bulk) = (endpoint.connect_lazy(), append.connect_lazy());
-        Ok(Arc::new(Peer { control, append: append.connect_lazy(), bulk }))
+        let [control, bulk, append] =
+            [endpoint, append.clone(), append].map(|endpoint| self.tls.channel(endpoint, CONNECT_TIMEOUT));
+        Ok(Arc::new(Peer { control, append, bulk }))
     }
 }

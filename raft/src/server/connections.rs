@@ -1,40 +1,91 @@
 //! Connections of a listening port, bounded in number.
 
+use std::collections::VecDeque;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures::Stream;
+use mq_node::listener::{HANDSHAKE_TIMEOUT, Io, accept_node};
+use mq_node::tls::NodeTls;
 use mq_runtime::sockets::{self, Listener};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::{AbortHandle, JoinSet};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// Time for a new connection to send as many bytes as the HTTP/2 preface has.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connections in their handshake. One more closes the oldest, so that silent peers cannot keep nodes out.
+const HANDSHAKES_MAX: usize = 128;
 
 /// HTTP/2 streams that a peer may reset before the server accepts them. Every request that times out while a process is
 /// paused leaves one, and above the limit (20 by default) the server closes the connection, which all groups share.
 pub const PENDING_RESETS_MAX: usize = 4_096;
-const PREFACE_LEN: usize = 24;
 
-/// Accepts up to `limit` concurrent connections. Further ones wait in the listen backlog.
-pub fn connections(listener: Listener, limit: usize) -> impl Stream<Item = io::Result<Connection>> + Send {
+/// Yields the connections that complete their handshake, up to `limit` at a time. Further ones wait until the
+/// handshake's deadline.
+pub fn connections(
+    listener: Listener,
+    limit: usize,
+    tls: NodeTls,
+) -> impl Stream<Item = io::Result<Connection>> + Send {
     let permits = Arc::new(Semaphore::new(limit));
-    futures::stream::unfold((listener, permits), |(listener, permits)| async move {
-        let permit = permits.clone().acquire_owned().await.ok()?;
-        let (stream, _) = listener.accept().await;
-        let stream = stream.with_handshake_timeout(PREFACE_LEN, PREFACE_TIMEOUT);
-        Some((Ok(Connection { stream, _permit: permit }), (listener, permits)))
-    })
+    let acceptor = Acceptor { listener, tls, permits, handshakes: JoinSet::new(), by_age: VecDeque::new() };
+    futures::stream::unfold(
+        acceptor,
+        |mut acceptor| async move { Some((Ok(acceptor.next().await), acceptor)) },
+    )
+}
+
+struct Acceptor {
+    listener: Listener,
+    tls: NodeTls,
+    permits: Arc<Semaphore>,
+    handshakes: JoinSet<Option<Connection>>,
+    by_age: VecDeque<AbortHandle>,
+}
+
+impl Acceptor {
+    async fn next(&mut self) -> Connection {
+        loop {
+            tokio::select! {
+                biased;
+                Some(ended) = self.handshakes.join_next() => {
+                    if let Ok(Some(connection)) = ended {
+                        return connection;
+                    }
+                }
+                // An aborted handshake keeps its socket until its task has ended.
+                (stream, peer) = self.listener.accept(), if self.handshakes.len() <= HANDSHAKES_MAX => {
+                    self.start_handshake(stream, peer);
+                }
+            }
+        }
+    }
+
+    fn start_handshake(&mut self, stream: sockets::Connection, peer: SocketAddr) {
+        self.by_age.retain(|handshake| !handshake.is_finished());
+        if self.by_age.len() >= HANDSHAKES_MAX
+            && let Some(oldest) = self.by_age.pop_front()
+        {
+            oldest.abort();
+        }
+        let (tls, permits) = (self.tls.clone(), Arc::clone(&self.permits));
+        let handshake = async move {
+            let info = stream.stream().connect_info();
+            let stream = accept_node(stream, peer, &tls).await?;
+            Some(Connection { stream, info, _permit: permits.acquire_owned().await.ok()? })
+        };
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake);
+        self.by_age.push_back(self.handshakes.spawn(async move { handshake.await.ok()? }));
+    }
 }
 
 /// A connection that releases its permit when dropped.
-#[derive(Debug)]
 pub struct Connection {
-    stream: sockets::Connection,
+    stream: Box<dyn Io>,
+    info: TcpConnectInfo,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -42,7 +93,7 @@ impl Connected for Connection {
     type ConnectInfo = TcpConnectInfo;
 
     fn connect_info(&self) -> TcpConnectInfo {
-        self.stream.stream().connect_info()
+        self.info.clone()
     }
 }
 

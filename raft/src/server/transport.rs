@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_node::tls::NodeTls;
 use mq_protocol::cluster::raft_append_server::RaftAppendServer;
 use mq_protocol::cluster::raft_bulk_server::RaftBulkServer;
 use mq_protocol::cluster::raft_control_server::RaftControlServer;
@@ -71,12 +72,20 @@ impl std::fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// Listens on `listen` (`host:port`, port 0 = any free one).
+    /// Listens on `listen` (`host:port`, port 0 = any free one), and connects to peers, in plaintext.
+    ///
+    /// # Errors
+    /// The address is invalid or in use.
+    pub async fn bind(listen: &str) -> Result<Arc<Self>, StartError> {
+        Self::bind_with_tls(listen, NodeTls::default()).await
+    }
+
+    /// Like [`Self::bind`], but accepts and opens connections as `tls` prescribes.
     ///
     /// # Errors
     /// The address is invalid or in use.
     #[expect(clippy::unused_async, reason = "binding is a start-up step of an async server")]
-    pub async fn bind(listen: &str) -> Result<Arc<Self>, StartError> {
+    pub async fn bind_with_tls(listen: &str, tls: NodeTls) -> Result<Arc<Self>, StartError> {
         let failed = |e: std::io::Error| StartError::Transport(format!("Raft port {listen}: {e}"));
         let listener = std::net::TcpListener::bind(listen).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
@@ -98,9 +107,10 @@ impl Transport {
         };
         let sockets = Sockets::new();
         let listener = sockets.listener(listener);
-        let server = handle.spawn(serve(listener, handlers, async move { drop(stopping.await) }));
+        let server =
+            handle.spawn(serve(listener, tls.clone(), handlers, async move { drop(stopping.await) }));
         Ok(Arc::new(Self {
-            peers: Arc::new(Peers::new(handle.clone())),
+            peers: Arc::new(Peers::new(handle.clone(), tls)),
             faults: Arc::default(),
             handle,
             address,
@@ -163,7 +173,7 @@ impl Transport {
     }
 }
 
-async fn serve(listener: Listener, handlers: Handlers, stopping: impl Future<Output = ()>) {
+async fn serve(listener: Listener, tls: NodeTls, handlers: Handlers, stopping: impl Future<Output = ()>) {
     let control = RaftControlServer::new(handlers.clone()).max_decoding_message_size(MAX_MESSAGE);
     let bulk = RaftBulkServer::new(handlers.clone()).max_encoding_message_size(MAX_MESSAGE);
     let append = RaftAppendServer::new(handlers)
@@ -179,7 +189,7 @@ async fn serve(listener: Listener, handlers: Handlers, stopping: impl Future<Out
         .add_service(control)
         .add_service(append)
         .add_service(bulk)
-        .serve_with_incoming_shutdown(connections(listener, CONNECTIONS_MAX), stopping)
+        .serve_with_incoming_shutdown(connections(listener, CONNECTIONS_MAX, tls), stopping)
         .await;
     if let Err(error) = served {
         tracing::error!(%error, "Raft server failed");
