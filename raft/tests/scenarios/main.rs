@@ -21,6 +21,7 @@ mod leader_restore;
 mod load;
 mod lost_tail;
 mod membership;
+mod port;
 mod power_cut;
 mod purge;
 mod restart_in_place;

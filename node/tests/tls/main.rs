@@ -1,0 +1,7 @@
+//! TLS over real sockets and files.
+#![expect(clippy::disallowed_methods, reason = "tests write fixture files directly")]
+
+mod files;
+mod monitoring;
+mod peers;
+mod support;
