@@ -30,6 +30,7 @@
 #          --groups N|A,B   number (1 to 26) or names of the broker groups; every broker is a member of each (default broker-a)
 #          --pair           every broker group is a master/slave pair on b1 and b2, with its witness on n3
 #          --secure         require TLS and credentials; the CA, certificates and admin.env go to DIR/security
+#          --allow-plaintext  with --secure or --enforce: clients need credentials but no TLS, which some of them lack
 #          --hosts PATTERN  host name under which the nodes are known, such as localhost; % stands for the node's number
 #          --set KEY=VALUE  an extra setting of the brokers; may be repeated
 #          --network A.B.C  node i listens on A.B.C.i instead of 127.0.0.1; needs --port-base with a number
@@ -52,18 +53,18 @@ WITNESS_NODE=""
 # Every broker group that the cluster ever had. Its position here decides its remoting port, which is never reused.
 PORT_GROUPS=""
 # See security.sh.
-SECURITY=""
+SECURITY="" PLAINTEXT=false
 readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
 # Entries that a member in sync may lack under load.
 readonly LAG_MAX=64
 
 dir=./cluster-data port_base="" timers="" bin="" network="" enter="" groups="" hosts="" wait_s=60
 sets=() given=" " retired=" "
-json=false pair_layout=false secure=false enforce=false hold=false follow=false purge=false signal=KILL file=""
+json=false pair_layout=false secure=false enforce=false allow_plaintext=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,43s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+usage() { sed -n '2,44s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
 
 # shellcheck source=deploy/security.sh
 . "$(dirname "${BASH_SOURCE[0]}")/security.sh"
@@ -264,7 +265,7 @@ create() {
   if $secure; then require_security_support; fi
   mkdir -p "$dir"
   dir=$(cd "$dir" && pwd)
-  if $secure; then SECURITY=required; create_secrets; fi
+  if $secure; then SECURITY=required PLAINTEXT=$allow_plaintext; create_secrets; fi
   PORT_BASE=$port_base TIMERS=${timers:-lan} NETWORK=$network ENTER=$enter HOSTS=$hosts BROKER_GROUPS=${groups:-$BROKER_GROUPS}
   if [ "$PORT_BASE" = auto ]; then PORT_BASE=$(free_port_base); fi
   if $pair_layout; then BROKER_NODES="b1 b2" WITNESS_NODE=n3; fi
@@ -279,7 +280,8 @@ create() {
 keep() {
   {
     printf 'NAME_NODES=%q\nBROKER_NODES=%q\nBROKER_GROUPS=%q\nHOSTS=%q\n' "$NAME_NODES" "$BROKER_NODES" "$BROKER_GROUPS" "${HOSTS:-}"
-    printf 'GATEWAY_NODES=%q\nWITNESS_NODE=%q\nPORT_GROUPS=%q\nSECURITY=%q\n' "$GATEWAY_NODES" "$WITNESS_NODE" "$PORT_GROUPS" "$SECURITY"
+    printf 'GATEWAY_NODES=%q\nWITNESS_NODE=%q\nPORT_GROUPS=%q\n' "$GATEWAY_NODES" "$WITNESS_NODE" "$PORT_GROUPS"
+    printf 'SECURITY=%q\nPLAINTEXT=%q\n' "$SECURITY" "$PLAINTEXT"
     printf 'PORT_BASE=%q\nTIMERS=%q\nBIN=%q\nNETWORK=%q\nENTER=%q\nBROKER_SETS=(' \
       "$PORT_BASE" "$TIMERS" "$BIN" "$NETWORK" "$ENTER"
     if [ ${#BROKER_SETS[@]} -gt 0 ]; then printf '%q ' "${BROKER_SETS[@]}"; fi
@@ -307,6 +309,9 @@ load() {
   fi
   if $secure && [ "$SECURITY" != required ]; then
     fail $USAGE "--secure: the cluster in $dir is not secure; deploy/cluster.sh secure changes that"
+  fi
+  if $allow_plaintext && [ "$SECURITY" = required ] && ! $PLAINTEXT; then
+    fail $USAGE "--allow-plaintext: the cluster in $dir already requires TLS; change tls.mode in its nodes' config.toml"
   fi
   require_unchanged --timers "$timers" "$TIMERS"
   require_unchanged --groups "$groups" "$BROKER_GROUPS"
@@ -882,6 +887,7 @@ while [ $# -gt 0 ]; do
     --pair) pair_layout=true ;;
     --secure) secure=true ;;
     --enforce) enforce=true ;;
+    --allow-plaintext) allow_plaintext=true ;;
     --json) json=true ;;
     --hold) hold=true ;;
     --purge) purge=true ;;
@@ -931,6 +937,7 @@ fi
 for pair in ${sets[@]+"${sets[@]}"}; do
   [[ $pair == ?*=* ]] || fail $USAGE "--set takes KEY=VALUE, not '$pair'"
 done
+if $allow_plaintext && ! $secure && ! $enforce; then fail $USAGE "--allow-plaintext needs --secure or --enforce"; fi
 for option in $given; do
   case $command:$option in
     kill:--signal | status:--json | demo:--json | demo:--hold | down:--purge | logs:-f | logs:--follow | secure:--enforce) ;;

@@ -3,6 +3,7 @@
 #
 # SECURITY is the stage in the settings files, named after `node_tls.mode`: empty, permissive, preferred or required.
 # DIR/NODE/stage is the stage that the node was last started with. Nodes one stage apart work together.
+# PLAINTEXT is true if `tls.mode` stays permissive in the last stage.
 
 # The caller's credentials may not exist in this cluster, and the servers must not inherit a secret.
 unset MQADMIN_ACCESS_KEY MQADMIN_SECRET_KEY MQADMIN_TLS MQADMIN_TLS_CA
@@ -48,7 +49,7 @@ security_settings() {
   case $SECURITY in
     "") return 0 ;;
     preferred) auth=permissive ;;
-    required) tls=required auth=required ;;
+    required) auth=required; $PLAINTEXT || tls=required ;;
   esac
   [[ -f $files.pem && -f $files.key ]] || issue_certificate "$1"
   printf '[tls]\nmode = "%s"\ncertificate = "%s"\nkey = "%s"\n\n' "$tls" "$files.pem" "$files.key"
@@ -74,7 +75,7 @@ explain_security() {
   fi
   cat <<TEXT
 
-Clients need TLS with the CA in $dir/security/ca.pem, and a user. To create one, as the user admin:
+Give clients the CA $dir/security/ca.pem for TLS, and a user. To create one, as the user admin:
   . $(printf %q "$dir/security/admin.env")
   $(printf %q "$BIN/mqadmin") -n $(address "${NAME_NODES%% *}" api) createUser -u app --password-file FILE
   $(printf %q "$BIN/mqadmin") -n $(address "${NAME_NODES%% *}" api) createAcl -s User:app -r Topic:orders,Group:billing -a Pub,Sub -d Allow
@@ -134,6 +135,7 @@ command_secure() {
     if ! mutual_tls || [ -f "$dir/security/admin.pending" ]; then
       fail "$USAGE" "--enforce would lock out every client: run secure without it first, then give the clients credentials and TLS"
     fi
+    if $allow_plaintext; then PLAINTEXT=true; fi
     enter_stage required
   else
     [ -n "$SECURITY" ] || require_user_support
@@ -144,7 +146,7 @@ command_secure() {
     explain_security
   fi
   if [ "$SECURITY" = required ]; then
-    say "Every port requires TLS, and every request a user or a node's certificate."
+    say "Every request now needs a user's credentials or a node's certificate."
   else
     say "Requests without TLS or permission are still served. When the nodes' logs show no more denials (target audit), run:"
     printf '  deploy/cluster.sh secure --enforce --dir %q\n' "$dir"
