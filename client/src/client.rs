@@ -7,10 +7,13 @@ use crate::admin::Admin;
 use crate::connection::{Pool, check_address};
 use crate::consumer::SimpleConsumerBuilder;
 use crate::core::Core;
+use crate::credentials::Credentials;
 use crate::error::ConfigError;
 use crate::identity::Identity;
 use crate::interceptor::{Interceptor, Interceptors};
 use crate::producer::ProducerBuilder;
+use crate::raw::Connector;
+use crate::tls::Tls;
 
 /// A client of one cluster. Cheap to clone; all clones share connections and routes.
 ///
@@ -28,6 +31,7 @@ pub struct ClientBuilder {
     client_id: Option<String>,
     connect_timeout: Duration,
     connections_per_node: usize,
+    connector: Connector,
     interceptors: Interceptors,
 }
 
@@ -41,6 +45,7 @@ impl Client {
             client_id: None,
             connect_timeout: Duration::from_millis(200),
             connections_per_node: 3,
+            connector: Connector::default(),
             interceptors: Interceptors::default(),
         }
     }
@@ -92,7 +97,21 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the timeout for establishing a connection. Defaults to 200 ms.
+    /// Signs every request of the client's producers, consumers and admin handles.
+    #[must_use]
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.connector.credentials = Some(credentials);
+        self
+    }
+
+    /// Uses TLS for every connection to brokers and name servers. There is no fallback to plaintext.
+    #[must_use]
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.connector.tls = Some(tls);
+        self
+    }
+
+    /// Sets the timeout for establishing a connection. Defaults to 200 ms. With TLS, four times as long is allowed.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
@@ -123,7 +142,7 @@ impl ClientBuilder {
         in_range("connections per node", self.connections_per_node as u64, 1, 16)?;
         in_range("connect timeout in ms", millis(self.connect_timeout), 1, 60_000)?;
         let identity = Identity::new(self.client_id);
-        let pool = Pool::new(self.connect_timeout, self.connections_per_node);
+        let pool = Pool::new(self.connector, self.connect_timeout, self.connections_per_node);
         let core = Core::new(identity, pool, self.name_servers, self.brokers, self.interceptors);
         Ok(Client { core: Arc::new(core) })
     }

@@ -6,25 +6,24 @@
 use std::collections::HashMap;
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tonic::transport::{Channel, Endpoint};
 
 use crate::error::{Cause, ConfigError};
+use crate::leader_request::status_text;
+use crate::raw::{Channel, Connector};
+use crate::tls::HANDSHAKE_FAILED;
 
 /// Number of addresses at which idle ones are evicted. Servers supply addresses, so a bound is needed.
 const NODES_MAX: usize = 256;
 /// Another connection is opened once each existing one carries this many requests.
 const REQUESTS_PER_CONNECTION: usize = 2;
-/// HTTP/2 flow-control window of one response.
-const STREAM_WINDOW: u32 = 4 * 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
-const FRAME_BYTES_MAX: u32 = 256 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Pool {
+    connector: Connector,
     connect_timeout: Duration,
     connections_per_node: usize,
     nodes: Mutex<HashMap<String, Arc<Node>>>,
@@ -34,11 +33,15 @@ pub(crate) struct Pool {
 struct Node {
     address: String,
     slots: Vec<Slot>,
+    /// Why the latest connection failed, if the TLS settings of the two sides may not match.
+    tls_problem: Mutex<Option<Cause>>,
 }
 
 #[derive(Debug, Default)]
 struct Slot {
     in_flight: AtomicUsize,
+    /// Whether the server has responded on the current connection.
+    responded: AtomicBool,
     /// Locked while connecting, so that all waiters share one attempt.
     state: tokio::sync::Mutex<SlotState>,
 }
@@ -57,11 +60,12 @@ pub(crate) struct Lease {
     pub(crate) channel: Channel,
     guard: InFlightGuard,
     generation: u64,
+    advice: Option<&'static str>,
 }
 
 impl Pool {
-    pub(crate) fn new(connect_timeout: Duration, connections_per_node: usize) -> Self {
-        Self { connect_timeout, connections_per_node, nodes: Mutex::default() }
+    pub(crate) fn new(connector: Connector, connect_timeout: Duration, connections_per_node: usize) -> Self {
+        Self { connector, connect_timeout, connections_per_node, nodes: Mutex::default() }
     }
 
     /// Borrows the least busy connection to `address`, connecting if necessary. On error, nothing was sent.
@@ -71,7 +75,12 @@ impl Pool {
         node.slots[slot].in_flight.fetch_add(1, Ordering::Relaxed);
         let guard = InFlightGuard { node, slot };
         let (channel, generation) = self.channel(&guard.node, slot).await?;
-        Ok(Lease { channel, guard, generation })
+        Ok(Lease { channel, guard, generation, advice: self.connector.advice() })
+    }
+
+    /// Returns the failure of the latest connection to `address`, if it points to the TLS settings.
+    pub(crate) fn tls_problem(&self, address: &str) -> Option<Cause> {
+        self.nodes.lock().get(address)?.tls_problem.lock().clone()
     }
 
     fn node(&self, address: &str) -> Arc<Node> {
@@ -83,7 +92,7 @@ impl Pool {
             nodes.retain(|_, node| node.slots.iter().any(|slot| slot.in_flight.load(Ordering::Relaxed) > 0));
         }
         let slots = (0..self.connections_per_node).map(|_| Slot::default()).collect();
-        let node = Arc::new(Node { address: address.to_owned(), slots });
+        let node = Arc::new(Node { address: address.to_owned(), slots, tls_problem: Mutex::default() });
         nodes.insert(address.to_owned(), Arc::clone(&node));
         node
     }
@@ -99,15 +108,18 @@ impl Pool {
         {
             return Err(cause.clone());
         }
-        match Box::pin(connect(&node.address, self.connect_timeout)).await {
+        let connected = Box::pin(self.connector.connect(&node.address, self.connect_timeout)).await;
+        let is_tls = |cause: &&Cause| matches!(cause, Cause::Connect { reason, .. } if reason.contains(HANDSHAKE_FAILED));
+        *node.tls_problem.lock() = connected.as_ref().err().filter(is_tls).cloned();
+        match connected {
             Ok(channel) => {
+                node.slots[slot].responded.store(false, Ordering::Relaxed);
                 state.generation += 1;
                 state.channel = Some(channel.clone());
                 state.failure = None;
                 Ok((channel, state.generation))
             }
-            Err(reason) => {
-                let cause = Cause::Connect { address: node.address.clone(), reason };
+            Err(cause) => {
                 state.failure = Some((Instant::now(), cause.clone()));
                 Err(cause)
             }
@@ -136,6 +148,25 @@ impl Drop for InFlightGuard {
 }
 
 impl Lease {
+    /// Records that the server has responded, which rules out mismatched TLS settings.
+    pub(crate) fn responded(&self) {
+        self.guard.node.slots[self.guard.slot].responded.store(true, Ordering::Relaxed);
+    }
+
+    /// Describes a failed request. A server that requires TLS, or rejects a node certificate, only closes the connection.
+    pub(crate) fn failure(&self, status: &tonic::Status) -> Cause {
+        let InFlightGuard { node, slot } = &self.guard;
+        let (address, reason) = (node.address.clone(), status_text(status));
+        let closed = status.source().is_some() && !reason.contains(&tonic::TimeoutExpired(()).to_string());
+        match self.advice {
+            Some(advice) if closed && !node.slots[*slot].responded.load(Ordering::Relaxed) => {
+                let cause = Cause::Transport { address, reason: format!("{reason}; {advice}") };
+                node.tls_problem.lock().insert(cause).clone()
+            }
+            _ => Cause::Transport { address, reason },
+        }
+    }
+
     /// Discards the connection, so that the next request reconnects.
     pub(crate) fn discard(&self) {
         // A locked slot is reconnecting, so there is nothing to discard.
@@ -157,20 +188,6 @@ pub(crate) fn check_address(address: &str) -> Result<(), ConfigError> {
         return Err(invalid());
     }
     Ok(())
-}
-
-async fn connect(address: &str, timeout: Duration) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| error_chain(&error))?
-        .tcp_nodelay(true)
-        .connect_timeout(timeout)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
-    match tokio::time::timeout(timeout, endpoint.connect()).await {
-        Ok(connected) => connected.map_err(|error| error_chain(&error)),
-        Err(_) => Err(format!("timed out after {} ms", timeout.as_millis())),
-    }
 }
 
 /// Formats an error with its sources, since tonic's outermost message is rarely informative.
@@ -207,7 +224,7 @@ mod tests {
         let not_listening = tokio::net::TcpSocket::new_v4().expect("a socket");
         not_listening.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let address = not_listening.local_addr().expect("bound").to_string();
-        let pool = Pool::new(Duration::from_millis(200), 2);
+        let pool = Pool::new(Connector::default(), Duration::from_millis(200), 2);
         let cause = pool.lease(&address).await.expect_err("the port is closed");
         assert!(matches!(cause, Cause::Connect { .. }), "{cause}");
         assert_eq!(pool.node(&address).slots[0].in_flight.load(Ordering::Relaxed), 0);
@@ -215,7 +232,7 @@ mod tests {
 
     #[test]
     fn the_number_of_addresses_is_bounded() {
-        let pool = Pool::new(Duration::from_millis(200), 1);
+        let pool = Pool::new(Connector::default(), Duration::from_millis(200), 1);
         for port in 0..2 * NODES_MAX {
             pool.node(&format!("127.0.0.1:{port}"));
         }

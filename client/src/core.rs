@@ -10,7 +10,6 @@ use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::{cluster, headers, v2};
 use mq_runtime::addresses::Addresses;
-use tonic::transport::Channel;
 
 use crate::access::Access;
 use crate::broker_group::{Leader, LeaderProbe, Member};
@@ -18,8 +17,9 @@ use crate::connection::Pool;
 use crate::error::Cause;
 use crate::identity::Identity;
 use crate::interceptor::Interceptors;
-use crate::leader_request::{MessagingClient, status_text};
-use crate::response::{code, list_header, status_of};
+use crate::leader_request::MessagingClient;
+use crate::raw::Channel;
+use crate::response::{code, denial, list_header, status_of};
 use crate::route::{RouteResponse, Routes};
 
 /// Maximum size of a response: a message body, its properties and headroom.
@@ -116,14 +116,15 @@ impl Core {
             Err(_) => return Err(RpcError::NotSent(Cause::Deadline { after: timeout })),
         };
         match tokio::time::timeout_at(started + timeout, rpc(lease.channel.clone())).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Ok(response)) => {
+                lease.responded();
+                Ok(response.into_inner())
+            }
+            Ok(Err(status)) if let Some(cause) = denial(&status) => Err(RpcError::Denied(cause)),
             Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(RpcError::Unimplemented),
             Ok(Err(status)) => {
                 lease.discard();
-                Err(RpcError::NoResponse(Cause::Transport {
-                    address: address.to_owned(),
-                    reason: status_text(&status),
-                }))
+                Err(RpcError::NoResponse(lease.failure(&status)))
             }
             Err(_) => {
                 lease.discard();
@@ -132,7 +133,7 @@ impl Core {
         }
     }
 
-    /// Tries the addresses in turn, hedging when one is slow, and returns the first success.
+    /// Tries the addresses in turn, hedging when one is slow, and returns the first success or denial.
     pub(crate) async fn first_success<'a, T, F, R>(
         &self,
         addresses: &'a [String],
@@ -160,6 +161,7 @@ impl Core {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(response);
                     }
+                    Some((_, Err(error @ RpcError::Denied(_)))) => return Err(error),
                     Some((_, Err(error))) => { last_error = last_error.most_informative(error); order.next() }
                     None => None,
                 },
@@ -241,7 +243,10 @@ impl Core {
             let (metadata, response, _) = self.messaging(channel).query_route(request).await?.into_parts();
             Ok(tonic::Response::new((metadata, response)))
         };
-        let (metadata, response) = self.unary(address, timeout, request, query).await?;
+        let (metadata, response) = match self.unary(address, timeout, request, query).await {
+            Err(RpcError::Denied(cause)) => return Ok(Err(cause)),
+            response => response?,
+        };
         if self.brokers.iter().any(|broker| broker == address) {
             self.access.learn_group_ids(&metadata);
         }
@@ -283,6 +288,8 @@ pub(crate) enum RpcError {
     NotSent(Cause),
     /// The node does not implement the method.
     Unimplemented,
+    /// The node rejected the credentials or denied the permission. Nothing was applied.
+    Denied(Cause),
     /// The request was sent, but no usable response arrived.
     NoResponse(Cause),
 }
@@ -290,7 +297,7 @@ pub(crate) enum RpcError {
 impl RpcError {
     pub(crate) fn cause(self, address: &str) -> Cause {
         match self {
-            Self::NotSent(cause) | Self::NoResponse(cause) => cause,
+            Self::NotSent(cause) | Self::Denied(cause) | Self::NoResponse(cause) => cause,
             Self::Unimplemented => Cause::Transport {
                 address: address.to_owned(),
                 reason: "method not available on this port; admin requests go to a name server (9876) or a broker's API port (10911)".into(),

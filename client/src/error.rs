@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::response::code;
+
 fn range_text(min: u64, max: u64) -> String {
     if min == max { min.to_string() } else { format!("between {min} and {max}") }
 }
@@ -34,6 +36,17 @@ pub enum ConfigError {
     /// A consumer has no subscription.
     #[error("a consumer must subscribe to at least one topic")]
     NoSubscription,
+}
+
+/// Unusable credentials, certificates or keys. The text never contains a secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SecurityError(String);
+
+impl SecurityError {
+    pub(crate) fn new(text: impl fmt::Display) -> Self {
+        Self(text.to_string())
+    }
 }
 
 /// Why a message failed client-side validation, which applies the same rules as the brokers.
@@ -136,6 +149,18 @@ impl Cause {
             Self::Status { code, .. } => Some(*code),
             _ => None,
         }
+    }
+
+    /// Returns whether the credentials are missing or wrong, or their user is disabled (code 40100).
+    #[must_use]
+    pub fn is_unauthenticated(&self) -> bool {
+        self.code() == Some(code::UNAUTHORIZED)
+    }
+
+    /// Returns whether the user's rules, or the settings of the topic or group, forbid the request (code 40300).
+    #[must_use]
+    pub fn is_forbidden(&self) -> bool {
+        self.code() == Some(code::FORBIDDEN)
     }
 }
 

@@ -20,13 +20,13 @@ use mq_protocol::headers;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_runtime::random;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use crate::broker_group::{BrokerGroup, Leader};
 use crate::connection::error_chain;
 use crate::core::{Core, RpcFuture};
 use crate::error::{Cause, ReceiveError};
-use crate::response::{ResponseMetadata, StatusClass, cause};
+use crate::raw::Channel;
+use crate::response::{ResponseMetadata, StatusClass, cause, denial};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
@@ -46,6 +46,8 @@ pub(crate) type MessagingClient = MessagingServiceClient<Channel>;
 pub(crate) enum Attempt<T> {
     Response(tonic::Response<T>),
     NotSent(Cause),
+    /// A gRPC status denied access. Nothing was applied.
+    Denied(Cause),
     /// The request was sent and may have been applied.
     NoResponse(Cause),
 }
@@ -150,6 +152,7 @@ impl<'a> LeaderRequest<'a> {
             failure.maybe_applied |= matches!(attempt, Attempt::NoResponse(_));
             let response = match attempt {
                 Attempt::Response(response) => response,
+                Attempt::Denied(cause) => return Err(Failure { rejection: cause.code(), cause, ..failure }),
                 Attempt::NotSent(cause) | Attempt::NoResponse(cause) => {
                     self.before_retry(deadline, &cause).await;
                     failure.cause = cause;
@@ -190,7 +193,7 @@ impl<'a> LeaderRequest<'a> {
         rpc: impl FnOnce(Channel, Hop) -> R,
     ) -> Attempt<T> {
         if !matches!(tokio::time::timeout_at(deadline, self.choose_target()).await, Ok(Some(()))) {
-            return Attempt::NotSent(Cause::NoLeader { broker_group: self.group.name.clone() });
+            return Attempt::NotSent(self.no_leader());
         }
         let (address, forwarded) = (self.address.clone(), self.forwarded);
         let lease = match tokio::time::timeout_at(deadline, self.core.pool.lease(&address)).await {
@@ -208,10 +211,14 @@ impl<'a> LeaderRequest<'a> {
         let rpc = rpc(lease.channel.clone(), Hop { timeout: until - started, forwarded });
         let (cause, timed_out) = tokio::select! {
             response = tokio::time::timeout_at(until, rpc) => match response {
-                Ok(Ok(response)) => return Attempt::Response(response),
+                Ok(Ok(response)) => {
+                    lease.responded();
+                    return Attempt::Response(response);
+                }
+                Ok(Err(status)) if let Some(cause) = denial(&status) => return Attempt::Denied(cause),
                 Ok(Err(status)) => {
                     let timed_out = matches!(status.code(), tonic::Code::DeadlineExceeded | tonic::Code::Cancelled);
-                    (Cause::Transport { address, reason: status_text(&status) }, timed_out)
+                    (lease.failure(&status), timed_out)
                 }
                 Err(_) => (Cause::Deadline { after: started.elapsed() }, true),
             },
@@ -261,6 +268,13 @@ impl<'a> LeaderRequest<'a> {
         tokio::time::sleep_until(if too_late { deadline } else { wake }).await;
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         self.immediate_retries = 0;
+    }
+
+    /// Explains why no leader is known. It may be one with which the client cannot establish a connection.
+    fn no_leader(&self) -> Cause {
+        let members = self.group.members();
+        let problem = members.iter().find_map(|member| self.core.pool.tls_problem(&member.client_address));
+        problem.unwrap_or_else(|| Cause::NoLeader { broker_group: self.group.name.clone() })
     }
 
     /// Chooses the target of the next attempt. Returns `None` if no leader is known.

@@ -29,6 +29,7 @@ mod compression;
 mod connection;
 mod consumer;
 mod core;
+mod credentials;
 mod error;
 mod identity;
 mod interceptor;
@@ -37,8 +38,10 @@ mod leader_request;
 mod message;
 mod outage;
 mod producer;
+pub mod raw;
 mod response;
 mod route;
+mod tls;
 
 pub use client::{Client, ClientBuilder};
 pub use consumer::{
@@ -46,8 +49,10 @@ pub use consumer::{
     RECEIVE_BATCH_MAX, SeekTo, Settled, ShutdownTimeout, SimpleConsumer, SimpleConsumerBuilder,
     StreamConsumerBuilder,
 };
+pub use credentials::Credentials;
 pub use error::{
-    AckError, Cause, ConfigError, InvalidMessage, NotStored, ReceiveError, RequestError, SendError,
+    AckError, Cause, ConfigError, InvalidMessage, NotStored, ReceiveError, RequestError, SecurityError,
+    SendError,
 };
 pub use interceptor::Interceptor;
 pub use message::{
@@ -57,6 +62,7 @@ pub use producer::{
     BATCH_MESSAGES_MAX, DelayedReceipt, InvalidRecallHandle, Producer, ProducerBuilder, RecallHandle,
     Resolution, SendReceipt, Transaction, TransactionProducer, TransactionProducerBuilder,
 };
+pub use tls::Tls;
 
 /// Spawns a detached task. Its owner observes completion through the channels and guards that the task holds.
 fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {

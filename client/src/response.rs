@@ -11,6 +11,7 @@ pub(crate) mod code {
     pub(crate) const OK: i32 = 20_000;
     pub(crate) const MULTIPLE_RESULTS: i32 = 30_000;
     pub(crate) const INVALID_RECEIPT_HANDLE: i32 = 40_013;
+    pub(crate) const UNAUTHORIZED: i32 = 40_100;
     pub(crate) const FORBIDDEN: i32 = 40_300;
     pub(crate) const NOT_FOUND: i32 = 40_400;
     pub(crate) const TOPIC_NOT_FOUND: i32 = 40_402;
@@ -95,6 +96,16 @@ pub(crate) fn status_of(status: Option<&mq_protocol::v2::Status>) -> (i32, Strin
 
 pub(crate) fn cause(code: i32, message: &str, metadata: &ResponseMetadata) -> Cause {
     Cause::Status { code, message: message.to_owned(), reason: metadata.reason.clone() }
+}
+
+/// Translates a gRPC status that denies access, and so precedes any effect, to the equivalent status code.
+pub(crate) fn denial(status: &tonic::Status) -> Option<Cause> {
+    let code = match status.code() {
+        tonic::Code::Unauthenticated => code::UNAUTHORIZED,
+        tonic::Code::PermissionDenied => code::FORBIDDEN,
+        _ => return None,
+    };
+    Some(Cause::Status { code, message: status.message().to_owned(), reason: None })
 }
 
 #[cfg(test)]

@@ -260,6 +260,11 @@ impl Core {
             {
                 self.route_from_any_broker(topic).await.map_err(|_| cause)
             }
+            // Without credentials no leader can be found, so the cached route would only hide the reason.
+            Err(cause) if cause.is_unauthenticated() => {
+                self.routes.forget(topic);
+                Err(cause)
+            }
             result => result,
         };
         Ok(result.map(|response| self.cache_route(topic, &response, started)))

@@ -4,7 +4,6 @@
 //! The caller must read the key and continue from its revision.
 
 use std::ops::ControlFlow;
-use std::time::Duration;
 
 use mq_protocol::cluster::kv_client::KvClient;
 use mq_protocol::cluster::{
@@ -12,14 +11,13 @@ use mq_protocol::cluster::{
     WatchKvResponse,
 };
 use tonic::Request;
-use tonic::transport::Channel;
 
 use super::request::{
-    AdminResponse, RetryDecision, check, missing_field, no_name_server, retry_if_unavailable, rpc_error,
-    status_cause,
+    AdminResponse, check, missing_field, no_name_server, retry_if_unavailable, rpc_error, status_cause,
 };
 use super::{Admin, AdminError, READ_TIMEOUT, WRITE_TIMEOUT};
 use crate::core::{RpcError, RpcFuture, method};
+use crate::raw::Channel;
 use crate::response::StatusClass;
 
 /// The result of a conditional write.
@@ -85,7 +83,7 @@ impl Admin {
         body: Q,
         method: impl Fn(Channel, Request<Q>) -> R,
     ) -> Result<KvChange, AdminError> {
-        self.retry_kv(WRITE_TIMEOUT, body, method, |response, address| {
+        self.retry_name_servers(WRITE_TIMEOUT, body, method, |response, address| {
             let response = match response {
                 Ok(response) => response,
                 Err(error @ RpcError::NoResponse(_)) => {
@@ -164,6 +162,7 @@ impl Admin {
             let watch = |channel| async move { KvClient::new(channel).watch_kv(request).await };
             match self.core.rpc(address, READ_TIMEOUT, watch).await {
                 Ok(stream) => return Ok(stream),
+                Err(RpcError::Denied(cause)) => return Err(AdminError::Refused(cause)),
                 Err(error) => last_error = rpc_error(error, address),
             }
         }
@@ -176,23 +175,11 @@ impl Admin {
         body: Q,
         method: impl Fn(Channel, Request<Q>) -> R,
     ) -> Result<T, AdminError> {
-        self.retry_kv(READ_TIMEOUT, body, method, |response, address| match response {
+        self.retry_name_servers(READ_TIMEOUT, body, method, |response, address| match response {
             Err(error) => ControlFlow::Continue(rpc_error(error, address)),
             response => retry_if_unavailable(response, address),
         })
         .await
-    }
-
-    async fn retry_kv<Q: Clone, T, O, R: RpcFuture<T>>(
-        &self,
-        timeout: Duration,
-        body: Q,
-        method: impl Fn(Channel, Request<Q>) -> R,
-        classify: impl Fn(Result<T, RpcError>, &str) -> RetryDecision<O>,
-    ) -> Result<O, AdminError> {
-        let servers = || async { Ok(self.name_servers()?.to_vec()) };
-        let send = |channel, _| method(channel, self.core.identity.request(body.clone(), timeout));
-        self.retry(no_name_server(), servers, timeout, send, classify).await
     }
 }
 

@@ -13,11 +13,11 @@ use mq_protocol::cluster::{
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use super::request::{check, missing_field, no_name_server, retry_if_unavailable, rpc_error, status_cause};
 use super::{Admin, AdminError, READ_TIMEOUT, WRITE_TIMEOUT};
 use crate::core::{RpcError, RpcFuture, method};
+use crate::raw::Channel;
 use crate::response::{StatusClass, code};
 
 /// Polling interval while a member catches up.
@@ -95,6 +95,7 @@ impl Admin {
                 self.request_node(&address, READ_TIMEOUT, request, method!(MemberAdminClient::list_members));
             let response = match response.await {
                 Ok(response) => response,
+                Err(error @ AdminError::Refused(_)) => return Err(error),
                 Err(error) => {
                     last_error = error;
                     continue;

@@ -1,7 +1,8 @@
-//! Cluster administration: topics, consumer groups, status, verification, membership and key-value settings.
+//! Cluster administration: topics, consumer groups, status, verification, membership, users and key-value settings.
 //!
 //! Unless documented otherwise, a request is idempotent and is retried on any member until the timeout.
 
+mod acl;
 mod backlog;
 mod clients;
 mod digest;
@@ -153,6 +154,8 @@ impl Admin {
         if results.iter().any(Result::is_ok) {
             results.retain(Result::is_ok);
         }
+        // A denial says more than the failure to reach another server.
+        results.sort_by_key(|result| !matches!(result, Err(AdminError::Refused(_))));
         results.into_iter().collect()
     }
 
@@ -178,6 +181,7 @@ impl Admin {
         for (address, response) in self.core.brokers.iter().zip(futures::future::join_all(requests).await) {
             match response {
                 Ok(response) => views.push((address, response)),
+                Err(_) if matches!(last_error, Some(AdminError::Refused(_))) => {}
                 Err(error) => last_error = Some(error),
             }
         }

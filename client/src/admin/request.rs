@@ -6,11 +6,11 @@ use std::time::Duration;
 use mq_protocol::cluster::{self, AdminResult};
 use tokio::time::Instant;
 use tonic::Request;
-use tonic::transport::Channel;
 
 use super::{Admin, AdminError, READ_TIMEOUT, WRITE_TIMEOUT};
 use crate::core::{RpcError, RpcFuture};
 use crate::error::Cause;
+use crate::raw::Channel;
 use crate::response::StatusClass;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -45,10 +45,10 @@ macro_rules! impl_admin_response {
 }
 
 impl_admin_response! {
-    DeleteExpiredCommitLogResponse, FindMessagesResponse, GetClusterResponse, GetKvResponse, GetNameStatusResponse,
+    ChangeAclResponse, DeleteExpiredCommitLogResponse, FindMessagesResponse, GetClusterResponse, GetKvResponse, GetNameStatusResponse,
     GetTopicRouteResponse, ListClientsResponse, ListGivenUpResponse, ListKvResponse, ListSubscriptionGroupsResponse,
     ListTopicRoutesResponse, ListTopicsResponse, MarkDigestResponse, QueueOffsetsResponse, ReadQueueResponse,
-    ResetOffsetResponse
+    ListUsersResponse, ResetOffsetResponse
 }
 
 impl Admin {
@@ -95,6 +95,19 @@ impl Admin {
         self.retry(no_leader, || self.api_addresses(group), WRITE_TIMEOUT, send, retry_if_unavailable).await
     }
 
+    /// Tries the name servers in turn until `classify` returns a final result.
+    pub(super) async fn retry_name_servers<Q: Clone, T, O, R: RpcFuture<T>>(
+        &self,
+        timeout: Duration,
+        body: Q,
+        method: impl Fn(Channel, Request<Q>) -> R,
+        classify: impl Fn(Result<T, RpcError>, &str) -> RetryDecision<O>,
+    ) -> Result<O, AdminError> {
+        let servers = || async { Ok(self.name_servers()?.to_vec()) };
+        let send = |channel, _| method(channel, self.core.identity.request(body.clone(), timeout));
+        self.retry(no_name_server(), servers, timeout, send, classify).await
+    }
+
     /// Tries each address until `classify` returns a final result, looking the addresses up again for every round. At
     /// the deadline, returns the last error, or `default_error` if there was no address to try.
     pub(super) async fn retry<T, O, R: RpcFuture<T>, A: Future<Output = Result<Vec<String>, AdminError>>>(
@@ -116,6 +129,9 @@ impl Admin {
                             Ok(address) => self.core.rpc(&address, time, |channel| rpc(channel, time)).await,
                             Err(error) => Err(error),
                         };
+                        if let Err(RpcError::Denied(cause)) = response {
+                            return Err(AdminError::Refused(cause));
+                        }
                         match classify(response, &address) {
                             ControlFlow::Break(result) => return result,
                             // A server's error is more informative than a connect failure.
@@ -169,6 +185,7 @@ pub(super) fn no_name_server() -> AdminError {
 pub(super) fn rpc_error(error: RpcError, address: &str) -> AdminError {
     match error {
         RpcError::Unimplemented => AdminError::Failed(error.cause(address)),
+        RpcError::Denied(cause) => AdminError::Refused(cause),
         error => AdminError::Unavailable(error.cause(address)),
     }
 }

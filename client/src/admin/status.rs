@@ -147,6 +147,7 @@ impl Admin {
         let (name_group, groups) = tokio::join!(self.name_group(), self.broker_groups());
         let groups = match groups {
             Ok(groups) => groups,
+            Err(error @ AdminError::Refused(_)) => return Err(error),
             // Name servers without a leader still report their own status, which helps diagnose the outage.
             Err(_) if name_group.is_some() => Vec::new(),
             Err(error) => return Err(error),

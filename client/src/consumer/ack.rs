@@ -198,6 +198,10 @@ impl Shared {
         while Instant::now() < deadline {
             let response = match leader_request.attempt(deadline, RetryPolicy::WRITE, &rpc).await {
                 Attempt::Response(response) => response,
+                Attempt::Denied(cause) if maybe_applied.contains(&true) => {
+                    return Err(AckError::Unknown(cause));
+                }
+                Attempt::Denied(cause) => return Err(AckError::Refused(cause)),
                 Attempt::NotSent(cause) => {
                     leader_request.before_retry(deadline, &cause).await;
                     last_error = cause;

@@ -1,13 +1,13 @@
 //! Retries an idempotent request at the leader of a source.
 
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 use super::Shared;
 use super::receive::Source;
 use crate::core::RpcFuture;
 use crate::error::ReceiveError;
 use crate::leader_request::{Hop, LeaderRequest, RetryPolicy};
+use crate::raw::Channel;
 
 impl Shared {
     /// Returns the first response for which `status` yields OK. Fails on a rejection or at the deadline.

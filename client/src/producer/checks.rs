@@ -107,6 +107,11 @@ impl Checks {
                     reason = self.read(response.into_inner(), &outgoing) => reason,
                     () = group.leader_changed_from(&leader) => "the leader changed".to_owned(),
                 },
+                Attempt::Denied(cause) => {
+                    tracing::warn!(%cause, "a broker rejected the stream for transaction checks");
+                    sleep(REJECTION_BACKOFF).await;
+                    cause.to_string()
+                }
                 Attempt::NotSent(cause) | Attempt::NoResponse(cause) => cause.to_string(),
             };
             tracing::debug!(broker_group = group.name, reason, "reopening the stream for transaction checks");

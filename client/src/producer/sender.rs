@@ -124,6 +124,12 @@ impl BatchSender<'_> {
                         }
                     }
                 }
+                Attempt::Denied(cause) => {
+                    count_attempt(&mut request);
+                    for (sequence, pending) in request {
+                        self.reject(sequence, pending, cause.clone());
+                    }
+                }
                 Attempt::NotSent(cause) => {
                     outage.failed(started);
                     self.requeue(request);
