@@ -2,11 +2,13 @@
 
 mod bench;
 mod broker_group;
+mod certificates;
 mod clients;
 mod dump;
 mod error;
 mod feature_level;
 mod groups;
+mod import_acl;
 mod input;
 mod kv;
 mod members;
@@ -20,6 +22,7 @@ mod resources;
 mod retention;
 mod retired;
 mod rocketmq;
+mod security;
 mod send;
 mod status;
 mod survey;
@@ -28,6 +31,7 @@ mod topics;
 mod transactions;
 mod transfer;
 mod tsv;
+mod users;
 mod verify;
 
 use std::process::ExitCode;
@@ -84,6 +88,17 @@ enum Command {
     Member(members::MemberCommand),
     #[command(flatten)]
     RocketMq(rocketmq::RocketMqCommand),
+    #[command(flatten)]
+    User(users::UserCommand),
+    /// Import RocketMQ 4's plain_acl.yml in one atomic change, replacing users of the same names
+    #[command(name = "importAcl")]
+    ImportAcl(import_acl::ImportAcl),
+    /// Create a certificate authority for a cluster (offline)
+    #[command(name = "createCa")]
+    CreateCa(certificates::CreateCa),
+    /// Create or renew a node's certificate (offline)
+    #[command(name = "createCertificate")]
+    CreateCertificate(certificates::CreateCertificate),
 }
 
 fn main() -> ExitCode {
@@ -112,8 +127,14 @@ fn run(cli: Cli) -> CliResult {
 
 /// Decides which servers a command talks to, and checks that they belong to the intended cluster.
 async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliResult<GlobalOptions> {
+    match command {
+        Command::Dump(_) | Command::CreateCa(_) | Command::CreateCertificate(_) => return Ok(options),
+        Command::ImportAcl(import) if import.dry_run => return Ok(options),
+        _ => options.security.load()?,
+    }
     let brokers_take_precedence = match command {
-        Command::Dump(_) => return Ok(options),
+        Command::User(command) => return options.select_name_servers(command.broker_address()).await,
+        Command::ImportAcl(_) => return options.select_name_servers(None).await,
         Command::RocketMq(command) => {
             if let Some(address) = command.broker_address()
                 && let Some(overridden) = options.broker.replace(address.to_owned())
@@ -155,6 +176,10 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::Bench(arguments) => bench::run(&options, arguments).await,
         Command::Member(command) => members::run(&options, command).await,
         Command::RocketMq(command) => rocketmq::run(options, command).await,
+        Command::User(command) => users::run(&options, command).await,
+        Command::ImportAcl(arguments) => import_acl::run(&options, &arguments).await,
+        Command::CreateCa(arguments) => certificates::create_ca(&options, &arguments),
+        Command::CreateCertificate(arguments) => certificates::create_certificate(&options, &arguments),
     }
 }
 

@@ -9,6 +9,7 @@ use mq_client::admin::Admin;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
 use crate::error::{CliError, CliResult};
+use crate::security::SecurityOptions;
 
 /// Long enough for the round trips of the `wan` timer profile.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -16,7 +17,7 @@ const LOCAL_NAME_SERVER: &str = "127.0.0.1:9876";
 const LOCAL_BROKER: &str = "127.0.0.1:10911";
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
-/// Server selection and output format.
+/// Server selection, security and output format.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GlobalOptions {
     /// Name servers as host:port, separated by `,` or `;` [env: NAMESRV_ADDR] [default: a local name server,
@@ -36,6 +37,8 @@ pub(crate) struct GlobalOptions {
     /// Request timeout, including retries [default: 5s; 10s for sends and acks]
     #[arg(long, global = true, value_name = "TIME", value_parser = time_limit)]
     pub(crate) timeout: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) security: SecurityOptions,
 }
 
 impl GlobalOptions {
@@ -52,7 +55,9 @@ impl GlobalOptions {
                 brokers.push(LOCAL_BROKER.to_owned());
             }
         }
-        Ok(Client::builder()
+        Ok(self
+            .security
+            .apply(Client::builder())
             .connect_timeout(CONNECT_TIMEOUT)
             .name_servers(name_servers)
             .brokers(brokers)
@@ -66,6 +71,25 @@ impl GlobalOptions {
     /// Returns the timeout of a send or an ack.
     pub(crate) fn message_timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(10))
+    }
+
+    /// Selects the name servers, for a command that only they serve. Any given brokers must belong to their cluster.
+    pub(crate) async fn select_name_servers(mut self, broker: Option<&str>) -> CliResult<Self> {
+        let brokers: Vec<_> = self.broker.as_deref().into_iter().chain(broker).collect();
+        self.broker = (!brokers.is_empty()).then(|| brokers.join(","));
+        if self.namesrv.is_none() {
+            self.namesrv = Some(name_servers_from_environment()?.join(",")).filter(|list| !list.is_empty());
+        }
+        if self.namesrv.is_none() {
+            if self.broker.is_some() {
+                let text =
+                    format!("the name servers store users and rules; use -n or set {NAME_SERVER_VARIABLE}");
+                return Err(CliError::usage(text));
+            }
+            self.namesrv = Some(LOCAL_NAME_SERVER.to_owned());
+        }
+        self.check_cluster().await?;
+        Ok(Self { broker: None, ..self })
     }
 
     /// Fails if `-c` is given, or both name servers and brokers are, and they do not agree on the cluster.

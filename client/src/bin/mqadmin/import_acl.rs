@@ -1,0 +1,76 @@
+//! `importAcl`: creates users and rules from RocketMQ 4's `plain_acl.yml`.
+
+mod file;
+mod rules;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use mq_protocol::cluster::acl_change::{Change, CreateUser, PutRules};
+use mq_protocol::cluster::{AclChange, User};
+use serde_json::json;
+
+use crate::error::{CliError, CliResult};
+use crate::input::Lines;
+use crate::options::GlobalOptions;
+use crate::{output, users};
+
+/// The size limit of a request to the name servers.
+const FILE_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct ImportAcl {
+    /// The plain_acl.yml, or `-` for standard input
+    file: PathBuf,
+    /// Print the users and rules without contacting a server
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+pub(crate) async fn run(options: &GlobalOptions, arguments: &ImportAcl) -> CliResult {
+    let (name, mut text) = (arguments.file.display(), String::new());
+    for line in Lines::open(&arguments.file)? {
+        text.extend([line.map_err(CliError::usage)?.as_str(), "\n"]);
+        if text.len() > FILE_BYTES_MAX {
+            return Err(CliError::usage(format!(
+                "{name}: the file exceeds the limit of {FILE_BYTES_MAX} bytes"
+            )));
+        }
+    }
+    let file::Import { users, warnings } =
+        file::parse(&text).map_err(|problem| CliError::usage(format!("{name}: {problem}")))?;
+    warnings.iter().for_each(|warning| output::warning(format!("{name}: {warning}")));
+    let (mut changed, mut replaced) = (false, Vec::new());
+    if !arguments.dry_run {
+        let admin = options.admin()?;
+        replaced.extend(admin.users().await?.into_iter().map(|user| user.name));
+        replaced.retain(|name| users.iter().any(|user| user.name == *name));
+        changed = admin.change_acl(users.iter().flat_map(changes).collect()).await?;
+    }
+    if options.json {
+        return output::json(&json!({
+            "dry_run": arguments.dry_run,
+            "changed": changed,
+            "users": users.iter().map(users::user_json).collect::<Vec<_>>(),
+            "replaced": replaced,
+            "warnings": warnings,
+        }));
+    }
+    users::print_users(options, &users)?;
+    if arguments.dry_run {
+        output::line("")?;
+        users::print_rules(options, &users)?;
+        return output::line("dry run: nothing was changed");
+    }
+    replaced.iter().try_for_each(|name| output::line(format!("replaced the existing user {name}")))?;
+    output::line(format!("users imported: {}", users.len()))
+}
+
+fn changes(user: &User) -> impl Iterator<Item = AclChange> {
+    let create =
+        Change::CreateUser(CreateUser { secret: user.secret.clone(), r#type: user.r#type, replace: true });
+    let put = (!user.rules.is_empty()).then(|| Change::PutRules(PutRules { rules: user.rules.clone() }));
+    std::iter::once(create)
+        .chain(put)
+        .map(|change| AclChange { user: user.name.clone(), change: Some(change) })
+}
