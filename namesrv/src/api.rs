@@ -1,5 +1,6 @@
 //! The name server's API: the registry, the key-value store and RocketMQ's route queries over gRPC and remoting.
 
+mod acl;
 pub mod context;
 mod kv;
 mod kv_watch;
@@ -15,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_node::listener::{Bound, Limits, Listener, Remoting};
+use mq_protocol::cluster::acl_admin_server::AclAdminServer;
+use mq_protocol::cluster::acl_sync_server::AclSyncServer;
 use mq_protocol::cluster::kv_server::KvServer;
 use mq_protocol::cluster::registry_admin_server::RegistryAdminServer;
 use mq_protocol::cluster::registry_server::RegistryServer;
@@ -78,6 +81,11 @@ fn routes(node: &Arc<Node>) -> Routes {
     let members = mq_raft::member_admin(Arc::new(find));
     Routes::new(registry.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(kv.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(
+            AclAdminServer::new(acl::AclApi { node: node.clone() })
+                .max_decoding_message_size(REQUEST_BYTES_MAX),
+        )
+        .add_service(AclSyncServer::new(acl::AclApi { node: node.clone() }))
         .add_service(members)
         .add_service(RegistryAdminServer::new(registry::RegistryApi { node: node.clone() }))
         .add_service(messaging.max_decoding_message_size(REQUEST_BYTES_MAX))

@@ -1,9 +1,9 @@
 //! The commands in the name servers' log, and their encoding.
 //!
 //! A kind number is stored in every item's header, so it must never change or be reused. The body is the
-//! named protobuf message from `proto/cluster/v1/name_command.proto`.
+//! named protobuf message from `proto/cluster/v1/name_command.proto` or `acl.proto`.
 
-use mq_protocol::cluster::{NameDigestMark, NameForget, NameKv, NameLost, NameReport};
+use mq_protocol::cluster::{ChangeAclRequest, NameDigestMark, NameForget, NameKv, NameLost, NameReport};
 use mq_protocol::feature_level;
 use mq_store::{EncodedItem, ItemView};
 use prost::Message;
@@ -16,6 +16,8 @@ pub const LOST: u8 = 2;
 pub const KV: u8 = 3;
 /// `NameForget`: the registration of a broker group is deleted.
 pub const FORGET: u8 = 4;
+/// `ChangeAclRequest`: users or their rules are changed.
+pub const ACL: u8 = 5;
 /// `NameDigestMark`: every member computes digests at this log position.
 pub const DIGEST_MARK: u8 = 30;
 
@@ -27,6 +29,7 @@ pub fn required_level(kind: u8, version: u16) -> Option<u32> {
     match (kind, version) {
         (REPORT | LOST | KV | DIGEST_MARK, 1) => Some(feature_level::BASE),
         (FORGET, 1) => Some(feature_level::FORGET_BROKER_GROUP),
+        (ACL, 1) => Some(feature_level::ACL),
         _ => None,
     }
 }
@@ -42,6 +45,8 @@ pub enum Command {
     Forget(NameForget),
     /// Write or deletion of a key.
     Kv(NameKv),
+    /// Change of users or rules.
+    Acl(ChangeAclRequest),
     /// Request to compute digests.
     DigestMark(NameDigestMark),
 }
@@ -55,6 +60,7 @@ impl Command {
             Self::Lost(lost) => (LOST, lost.encode_to_vec()),
             Self::Forget(forget) => (FORGET, forget.encode_to_vec()),
             Self::Kv(kv) => (KV, kv.encode_to_vec()),
+            Self::Acl(request) => (ACL, request.encode_to_vec()),
             Self::DigestMark(mark) => (DIGEST_MARK, mark.encode_to_vec()),
         };
         EncodedItem::new(kind, 0, VERSION, &[&body])
@@ -71,6 +77,7 @@ impl Command {
             LOST => NameLost::decode(item.body.clone()).ok().map(Self::Lost),
             FORGET => NameForget::decode(item.body.clone()).ok().map(Self::Forget),
             KV => NameKv::decode(item.body.clone()).ok().map(Self::Kv),
+            ACL => ChangeAclRequest::decode(item.body.clone()).ok().map(Self::Acl),
             DIGEST_MARK => NameDigestMark::decode(item.body.clone()).ok().map(Self::DigestMark),
             _ => None,
         }

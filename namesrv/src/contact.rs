@@ -6,6 +6,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::sync::Notify;
+
 const NEVER: u64 = u64::MAX;
 
 /// The time of the last successful read barrier.
@@ -13,17 +15,24 @@ const NEVER: u64 = u64::MAX;
 pub struct Contact {
     limit_ms: u64,
     last_ms: AtomicU64,
+    recorded: Notify,
 }
 
 impl Contact {
     /// Creates a tracker whose contact expires after `limit_ms`.
     pub fn new(limit_ms: u64) -> Self {
-        Self { limit_ms, last_ms: AtomicU64::new(NEVER) }
+        Self { limit_ms, last_ms: AtomicU64::new(NEVER), recorded: Notify::new() }
     }
 
     /// Records a successful barrier that started at `started_ms`.
     pub fn record(&self, started_ms: u64) {
         self.last_ms.store(started_ms, Ordering::Release);
+        self.recorded.notify_one();
+    }
+
+    /// Waits for a contact that an earlier call has not reported. Supports one caller.
+    pub async fn recorded(&self) {
+        self.recorded.notified().await;
     }
 
     /// Returns the milliseconds since the last contact, or `None` if there was none.

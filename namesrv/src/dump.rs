@@ -1,12 +1,17 @@
 //! Decodes the name servers' log items and state rows for `mqnamesrv dump`.
 
-use mq_protocol::cluster::{NameFull, NameGroupRecord, NameKvCounter, NameKvRecord, NameTopic};
+use mq_protocol::cluster::{
+    NameAclRecord, NameFull, NameGroupRecord, NameKvCounter, NameKvRecord, NameTopic, User,
+};
 use mq_store::ItemView;
 use mq_store::dump::{Describe, Line, hex};
 use prost::Message;
 
+use crate::acl::{RECORD_KEY, USER_PREFIX};
 use crate::command::{self, Command};
 use crate::state_machine::{COUNTERS, FAMILIES, GROUPS, KV, STAGED, TOPICS};
+
+const UNDECODABLE: &str = "undecodable; the bytes are omitted because they may contain secrets";
 
 /// Describes the log items and state rows of a name server.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +28,7 @@ impl Describe for Names {
             command::LOST => "lost",
             command::FORGET => "forget",
             command::KV => "kv",
+            command::ACL => "acl",
             command::DIGEST_MARK => "digest_mark",
             _ => "unknown",
         };
@@ -33,6 +39,8 @@ impl Describe for Names {
             Some(Command::Forget(forget)) => line.with("command", format!("{forget:?}")),
             Some(Command::Kv(kv)) => line.with("command", format!("{kv:?}")),
             Some(Command::DigestMark(mark)) => line.with("command", format!("{mark:?}")),
+            Some(Command::Acl(request)) => line.with("command", format!("{request:?}")),
+            None if item.kind == command::ACL => line.with("problem", UNDECODABLE),
             None => line.with("bytes", hex(&item.body)),
         }
     }
@@ -56,6 +64,14 @@ impl Describe for Names {
                 }
             }
             KV => record::<NameKvRecord>(line.with("namespace", part()).with("key", part()), value),
+            COUNTERS if key.starts_with(USER_PREFIX) => {
+                let line = line.with("counter", part()).with("user", part());
+                match User::decode(value) {
+                    Ok(user) => line.with("record", format!("{user:?}")),
+                    Err(_) => line.with("problem", UNDECODABLE),
+                }
+            }
+            COUNTERS if key == RECORD_KEY => record::<NameAclRecord>(line.with("counter", part()), value),
             COUNTERS => record::<NameKvCounter>(line.with("counter", part()), value),
             _ => line.with("key", hex(key)).with("bytes", hex(value)),
         }

@@ -30,7 +30,8 @@ pub enum NameError {
     Invalid(#[from] Invalid),
     #[error("{0}")]
     BadRequest(String),
-    /// A report from another cluster or under another group's name, or a command above the feature level.
+    /// A report from another cluster or under another group's name, or a command above the feature level or
+    /// the size limit of the users.
     #[error("{0}")]
     Forbidden(String),
     #[error("topic {0} does not exist")]
@@ -40,6 +41,8 @@ pub enum NameError {
     RevisionMismatch { revision: u64 },
     #[error("the key-value store is full: the limits are {keys} keys and {bytes} bytes")]
     Full { keys: u64, bytes: u64 },
+    #[error("user {0} already exists with another secret or type; use updateUser")]
+    UserExists(String),
     #[error("revision {requested} is not applied on this node yet; the latest is {latest}")]
     FutureRevision { requested: u64, latest: u64 },
     #[error("{0}")]

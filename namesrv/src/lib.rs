@@ -1,11 +1,12 @@
 //! The name server: a replicated registry of broker groups, their leaders and their topics, plus a key-value
-//! store.
+//! store and the cluster's users.
 //!
 //! It knows nothing about messages or queue contents, and talks to brokers only through `mq-protocol`.
 //!
 //! A broker's report is validated and forwarded to the leader (`api::report`), proposed (`node`), and applied
 //! on every member ([`state_machine`]) to the [`route_table`]. Queries read [`name_state`].
 
+pub mod acl;
 mod api;
 mod background;
 pub mod command;

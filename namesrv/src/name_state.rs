@@ -7,6 +7,7 @@ use mq_store::{Digests, EntryId};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
+use crate::acl::Users;
 use crate::kv::KvTable;
 use crate::route_changes::RouteChanges;
 use crate::route_table::RouteTable;
@@ -15,7 +16,7 @@ use crate::route_table::RouteTable;
 #[deprecated(note = "use `Tables`")]
 pub type Shown = Tables;
 
-/// The route and key-value tables as of one log entry.
+/// The routes, key-value entries and users as of one log entry.
 #[derive(Debug, Default)]
 pub struct Tables {
     /// Broker groups and their topics.
@@ -24,6 +25,10 @@ pub struct Tables {
     pub(crate) changes: RouteChanges,
     /// The key-value store.
     pub kv: KvTable,
+    /// Users and their rules.
+    pub users: Users,
+    /// Whether `users` was opened at a checkpoint that no entry in the local log changes.
+    pub(crate) opened_latest_users: bool,
     /// The last entry applied to the tables.
     pub applied: Option<EntryId>,
 }
@@ -44,6 +49,7 @@ pub struct NameState {
     digests: Arc<Digests>,
     /// The current revision of the key-value store.
     revision: Arc<watch::Sender<u64>>,
+    users_revision: Arc<watch::Sender<u64>>,
 }
 
 impl NameState {
@@ -64,13 +70,20 @@ impl NameState {
         self.revision.subscribe()
     }
 
+    /// Subscribes to the revision of the users.
+    pub(crate) fn users_revision(&self) -> watch::Receiver<u64> {
+        self.users_revision.subscribe()
+    }
+
     /// Updates the tables and the stamp atomically.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Tables) -> T) -> T {
-        let (result, revision) = {
+        let (result, kv, users) = {
             let mut tables = self.tables.write();
-            (change(&mut tables), tables.kv.revision())
+            (change(&mut tables), tables.kv.revision(), tables.users.revision())
         };
-        self.revision.send_if_modified(|published| std::mem::replace(published, revision) != revision);
+        for (sender, revision) in [(&self.revision, kv), (&self.users_revision, users)] {
+            sender.send_if_modified(|published| std::mem::replace(published, revision) != revision);
+        }
         result
     }
 }

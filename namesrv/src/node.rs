@@ -97,15 +97,22 @@ impl Node {
         self.peers.get(&leader.api_address).map(Leader::Remote)
     }
 
-    /// Proposes a command in `term` and returns its result: a `NameKvResult` for a key-value command,
-    /// otherwise a `NameResult`.
+    /// Proposes a command in `term` and returns its result: a `NameKvResult` for a key-value command, a
+    /// `NameAclResult` for a change of users, otherwise a `NameResult`.
     pub async fn propose<T: Message + Default>(
         &self,
         term: Term,
         command: &Command,
         deadline: Instant,
     ) -> Result<T, NameError> {
-        let proposed = self.raft.propose(term, vec![command.encode()], deadline).await?;
+        let items = vec![command.encode()];
+        let proposed = match command {
+            // The user may be the one that fills the disk.
+            Command::Acl(request) if crate::acl::only_revokes(request) => {
+                self.raft.propose_ignoring_capacity(term, items, deadline).await?
+            }
+            _ => self.raft.propose(term, items, deadline).await?,
+        };
         let result = proposed.results.into_iter().next().and_then(|bytes| T::decode(bytes).ok());
         result.ok_or(NameError::Unknown("the state machine returned no result"))
     }

@@ -120,6 +120,7 @@ impl NameServer {
     pub async fn start(config: &Config, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
         let connections = connections(config)?;
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
+        crate::acl::protect_directory(deps.fs.as_ref(), &config.group().dir)?;
         let own = config.name.members.iter().find(|member| member.node == config.node);
         let host = own.and_then(|own| Some(own.api.rsplit_once(':')?.0.to_owned()));
         let tls = Tls::load(&config.tls, &config.node_tls, deps.fs.as_ref(), &config.data, host.as_slice())?;

@@ -9,7 +9,11 @@
 //! staged   broker group, 0, part u32 be        -> NameFull
 //! kv       namespace, 0, key                   -> NameKvRecord
 //! counters "kv"                                -> NameKvCounter
+//! counters "acl"                               -> NameAclRecord
+//! counters "user", 0, name                     -> User
 //! ```
+//!
+//! Users have no family of their own, because older releases could not open a state that has one.
 //!
 //! Invariants:
 //! - No name contains a zero byte, so keys are unambiguous.
@@ -35,7 +39,8 @@ use mq_store::{
 };
 use prost::Message;
 
-use crate::command::{Command, required_level};
+use crate::acl::Users;
+use crate::command::{self, Command, required_level};
 use crate::kv::{self, KvTable};
 use crate::name_state::{NameState, Tables};
 use crate::route_changes::RouteChanges;
@@ -87,9 +92,27 @@ pub fn open(
     store.check(&log, files.vote())?;
     let (table, kv, applied) = (load(&*store.state())?, load_kv(&*store.state())?, store.applied()?);
     let changes = RouteChanges::starting_at(applied.unwrap_or_default().index.0);
-    state.update(|tables| *tables = Tables { table, changes, kv, applied });
+    let users = Users::load(&*store.state())?;
+    let opened_latest_users =
+        applied.is_some_and(|id| changes_users_after(&log, id.index).is_ok_and(|changes| !changes));
+    state.update(|tables| *tables = Tables { table, changes, kv, users, opened_latest_users, applied });
     let policy = CheckpointPolicy::default();
     Ok(NameApply { store, state, log, files, last: None, policy, retention, log_bytes_max })
+}
+
+/// Returns whether a log entry after `index` changes users.
+fn changes_users_after(log: &CommitLog, index: LogIndex) -> Result<bool, StoreError> {
+    let (mut next, end) = (index.0 + 1, log.last().map_or(0, |last| last.index.0 + 1));
+    while next < end {
+        for placed in log.read(LogIndex(next), LogIndex(end), 1 << 20)? {
+            let may_change = |item: Result<ItemView, _>| !item.is_ok_and(|item| item.kind != command::ACL);
+            if placed.entry.kind == FrameKind::Items && items(&placed.entry.body).any(may_change) {
+                return Ok(true);
+            }
+            next += 1;
+        }
+    }
+    Ok(false)
 }
 
 impl NameApply {
@@ -258,6 +281,7 @@ fn apply_item(
 ) -> Bytes {
     let (group, outcome) = match command {
         Some(Command::Kv(command)) => return apply_kv(tables, &command, batch),
+        Some(Command::Acl(request)) => return tables.users.apply(&request, batch).encode_to_vec().into(),
         Some(Command::Report(report)) => {
             let outcome =
                 change_routes(tables, &report.broker_group, id, batch, |table| table.apply_report(&report));

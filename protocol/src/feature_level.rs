@@ -24,8 +24,11 @@ pub const REMOTING: u32 = 4;
 /// A broker group may have a witness.
 pub const WITNESS: u32 = 5;
 
+/// The name servers store users and access rules.
+pub const ACL: u32 = 6;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 5;
+pub const LATEST: u32 = 6;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

@@ -36,6 +36,8 @@ pub enum OpenMode {
     ReadWrite,
     /// Reading and writing; the file must not exist and is created empty.
     CreateNew,
+    /// Like [`Self::CreateNew`], and only the owner has access to the file.
+    CreatePrivate,
     /// Reading and writing; created empty if it does not exist, else kept as it is.
     Create,
 }

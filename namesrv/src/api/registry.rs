@@ -158,6 +158,7 @@ impl Registry for RegistryApi {
             result: Some(status::result(&Ok(false))),
             node: self.node.name.clone(),
             group: Some(self.node.raft.status().into_wire()),
+            warnings: self.node.tls.warnings(),
         }))
     }
 

@@ -1,8 +1,8 @@
 //! Helpers for responses that carry their status in the body.
 
 use mq_protocol::cluster::{
-    AdminResult, ChangeKvResponse, GetKvResponse, ListKvResponse, MarkDigestResponse, ReadDigestResponse,
-    ReportResponse,
+    AdminResult, ChangeAclResponse, ChangeKvResponse, GetAclTableResponse, GetKvResponse, ListKvResponse,
+    ListUsersResponse, MarkDigestResponse, ReadDigestResponse, ReportResponse,
 };
 use tonic::{Response, Status};
 
@@ -25,6 +25,9 @@ macro_rules! impl_with_result {
 }
 
 impl_with_result!(
+    ChangeAclResponse,
+    GetAclTableResponse,
+    ListUsersResponse,
     ReportResponse,
     ChangeKvResponse,
     GetKvResponse,

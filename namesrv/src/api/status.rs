@@ -15,7 +15,7 @@ pub fn code(error: &NameError) -> Code {
         | NameError::Stopped
         | NameError::Stale { .. }
         | NameError::FutureRevision { .. } => Code::HaNotAvailable,
-        NameError::RevisionMismatch { .. } => Code::PreconditionFailed,
+        NameError::RevisionMismatch { .. } | NameError::UserExists(_) => Code::PreconditionFailed,
         NameError::Full { .. } => Code::Forbidden,
         NameError::Busy { .. } => Code::TooManyRequests,
         NameError::TooLarge { .. } => Code::PayloadTooLarge,

@@ -205,11 +205,13 @@ impl FileSystem for CrashingFs {
         let found = self.read("open", path, |disk| Ok(disk.find(path)))?;
         let error = |kind: io::ErrorKind| Err(StoreError::io("open", path, kind.into()));
         let inode = match (found, mode) {
-            (Some(Node::File(_)), OpenMode::CreateNew) => return error(io::ErrorKind::AlreadyExists),
+            (Some(Node::File(_)), OpenMode::CreateNew | OpenMode::CreatePrivate) => {
+                return error(io::ErrorKind::AlreadyExists);
+            }
             (Some(Node::File(inode)), _) => inode,
             (Some(Node::Dir(_)), _) => return error(io::ErrorKind::IsADirectory),
             (None, OpenMode::Read | OpenMode::ReadWrite) => return error(io::ErrorKind::NotFound),
-            (None, OpenMode::Create | OpenMode::CreateNew) => {
+            (None, OpenMode::Create | OpenMode::CreateNew | OpenMode::CreatePrivate) => {
                 self.change("open", path, |disk| disk.create_file(path))?
             }
         };

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, IoSlice};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -125,6 +125,9 @@ impl FileSystem for OsFileSystem {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read).truncate(false);
         options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
+        if mode == OpenMode::CreatePrivate {
+            options.create_new(true).mode(0o600);
+        }
         let file = options.open(path).map_err(|e| StoreError::io("open", path, e))?;
         Ok(Arc::new(OsFile { file, path: path.to_path_buf() }))
     }

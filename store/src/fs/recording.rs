@@ -145,7 +145,9 @@ impl FileSystem for RecordingFs {
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
         let open = || self.inner.open(path, mode);
         let inner = match mode {
-            OpenMode::CreateNew | OpenMode::Create => self.journal.record(Op::Create(path.into()), open),
+            OpenMode::CreateNew | OpenMode::CreatePrivate | OpenMode::Create => {
+                self.journal.record(Op::Create(path.into()), open)
+            }
             OpenMode::Read | OpenMode::ReadWrite => open(),
         }?;
         Ok(Arc::new(RecordingFile { inner, journal: self.journal.clone() }))
