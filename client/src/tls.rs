@@ -30,6 +30,10 @@ pub struct Tls {
     node_name: Option<DnsName<'static>>,
 }
 
+// `ClientBuilder` has these traits. Only rustls's session cache is mutable, and it is behind a lock.
+impl std::panic::UnwindSafe for Tls {}
+impl std::panic::RefUnwindSafe for Tls {}
+
 impl std::fmt::Debug for Tls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Tls")

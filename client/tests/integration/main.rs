@@ -12,6 +12,8 @@ mod operator_input;
 mod producer_features;
 mod pull;
 mod receive;
+#[cfg(feature = "cli")]
+mod security;
 mod send;
 mod stream;
 mod transactions;

@@ -2,6 +2,7 @@
 //!
 //! The nodes share one log, deduplicate sends by producer id, epoch and sequence, and record every send.
 
+mod acl;
 mod admin;
 pub mod layout;
 pub mod messaging;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_client::{Client, ClientBuilder};
+use mq_protocol::cluster::acl_admin_server::AclAdminServer;
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
 use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::headers::ProducerSequence;
@@ -111,6 +113,12 @@ pub struct State {
     pub divergent_node: Option<usize>,
     /// How many of the next digest marks are outdated.
     pub outdated_marks: u32,
+    /// The access key and secret that must sign every request.
+    pub user: Option<(&'static str, &'static str)>,
+    /// That user has no permissions.
+    pub forbidden: bool,
+    pub denials: usize,
+    pub acl_requests: Vec<mq_protocol::cluster::ChangeAclRequest>,
     addresses: Vec<String>,
 }
 
@@ -242,6 +250,8 @@ fn start_node(state: &Arc<Mutex<State>>, node: usize, port: &TcpSocket) -> Runti
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         let messaging = MessagingServiceServer::new(node.clone()).max_decoding_message_size(16 << 20);
         tonic::transport::Server::builder()
+            .layer(tonic::service::InterceptorLayer::new(node.clone()))
+            .add_service(AclAdminServer::new(node.clone()))
             .add_service(messaging)
             .add_service(QueueSharingServer::new(node.clone()))
             .add_service(BrokerAdminServer::new(node))
