@@ -20,11 +20,13 @@ impl From<InvalidAcl> for AdminError {
 impl Admin {
     /// Applies all changes or none. Brokers learn of them within seconds.
     ///
-    /// Like the methods for single changes, returns whether the last attempt changed anything. After
+    /// Like the methods for single changes, returns whether anything changed. After
     /// [`AdminError::Unavailable`] the changes may have been applied, and it is safe to retry.
     pub async fn change_acl(&self, changes: Vec<AclChange>) -> Result<bool, AdminError> {
         changes.iter().try_for_each(validate)?;
-        let (request, change) = (ChangeAclRequest { changes }, method!(AclAdminClient::change_acl));
+        // With the id, a delayed attempt cannot undo a later change.
+        let request = ChangeAclRequest { changes, request_id: mq_runtime::random::uuid().into() };
+        let change = method!(AclAdminClient::change_acl);
         let response = self.retry_name_servers(WRITE_TIMEOUT, request, change, retry_if_unavailable).await?;
         Ok(response.result.is_some_and(|result| result.changed))
     }
