@@ -1,5 +1,6 @@
 //! Cluster status, collected from each member directly.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
@@ -154,6 +155,29 @@ impl Admin {
         };
         let requests = groups.iter().map(|group| self.broker_group_status(group));
         Ok(ClusterStatus { name_group, broker_groups: futures::future::join_all(requests).await })
+    }
+
+    /// Asks the nodes that responded in `status` for problems that need an operator, such as a certificate that expires
+    /// soon. Returns pairs of node name and warning.
+    pub async fn node_warnings(&self, status: &ClusterStatus) -> Vec<(String, String)> {
+        let groups = status.name_group.iter().map(|group| (group, true));
+        let mut nodes = BTreeMap::new();
+        for (group, is_name_server) in groups.chain(status.broker_groups.iter().map(|group| (group, false))) {
+            for MemberView { member, .. } in group.members.iter().filter(|view| view.status.is_ok()) {
+                nodes.entry(&member.api_address).or_insert((&member.node, is_name_server));
+            }
+        }
+        let requests = nodes.into_iter().map(|(address, (node, is_name_server))| async move {
+            let warnings = if is_name_server {
+                let get = method!(RegistryClient::get_name_status);
+                let response = self.request_node(address, MEMBER_TIMEOUT, GetNameStatusRequest {}, get).await;
+                response.map(|response| response.warnings)
+            } else {
+                self.broker_status(address, "").await.map(|response| response.warnings)
+            };
+            warnings.into_iter().flatten().map(move |warning| (node.clone(), warning))
+        });
+        futures::future::join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Queries every member of one broker group for its status.

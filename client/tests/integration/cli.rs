@@ -46,7 +46,14 @@ fn status_exits_with_10_when_unhealthy() {
     let mut mock = MockCluster::start();
     let text = assert_exit(&run(&mock, &["status"]), 0);
     assert!(text.contains("leader *") && text.lines().count() == 4, "{text}");
+    mock.state.lock().warnings.push("expires soon".to_owned());
     let values = json(&run(&mock, &["cluster", "--json"]));
+    assert!(
+        values[0]["warnings"]
+            .as_array()
+            .is_some_and(|all| all.len() == 3 && all.contains(&"b2: expires soon".into()))
+    );
+    mock.state.lock().warnings.clear();
     assert_eq!(values[0]["healthy"], true);
     assert_eq!(values[0]["broker_groups"][0]["leader"], "b1");
     assert_eq!(values[0]["broker_groups"][0]["members"].as_array().map(Vec::len), Some(3));

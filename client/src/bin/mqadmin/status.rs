@@ -8,16 +8,18 @@ use crate::options::GlobalOptions;
 use crate::output;
 
 pub(crate) async fn run(options: &GlobalOptions) -> CliResult {
-    let status = options.admin()?.cluster_status().await?;
-    let problems = status.problems();
+    let admin = options.admin()?;
+    let status = admin.cluster_status().await?;
+    let (problems, warnings) = (status.problems(), admin.node_warnings(&status).await);
     if options.json {
-        output::json(&as_json(&status, &problems))?;
+        output::json(&as_json(&status, &problems, &warnings))?;
     } else {
         let heading =
             ["GROUP", "NODE", "STATE", "TERM", "LAST", "COMMITTED", "APPLIED", "LAG", "ROLE", "ADDRESS"];
         let rows =
             groups(&status).flat_map(|group| group.members.iter().map(|view| row(group, view))).collect();
         output::table(&heading, rows)?;
+        warnings.iter().for_each(|(node, text)| output::warning(format!("{node}: {text}")));
     }
     if problems.is_empty() { Ok(()) } else { Err(CliError::unhealthy(problems.join("; "))) }
 }
@@ -50,10 +52,11 @@ fn row(group: &GroupView, view: &MemberView) -> Vec<String> {
     row
 }
 
-fn as_json(status: &ClusterStatus, problems: &[String]) -> Value {
+fn as_json(status: &ClusterStatus, problems: &[String], warnings: &[(String, String)]) -> Value {
     json!({
         "healthy": problems.is_empty(),
         "complaints": problems,
+        "warnings": warnings.iter().map(|(node, text)| format!("{node}: {text}")).collect::<Vec<_>>(),
         "name_group": status.name_group.as_ref().map(group_json),
         "broker_groups": status.broker_groups.iter().map(group_json).collect::<Vec<_>>(),
     })

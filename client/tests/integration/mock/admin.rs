@@ -52,7 +52,13 @@ impl BrokerAdmin for Node {
             ..Default::default()
         };
         let node = format!("b{}", id + 1);
-        Ok(Response::new(cluster::GetStatusResponse { node, groups: vec![group], ..Default::default() }))
+        let warnings = state.warnings.clone();
+        Ok(Response::new(cluster::GetStatusResponse {
+            node,
+            groups: vec![group],
+            warnings,
+            ..Default::default()
+        }))
     }
 
     async fn put_topic(&self, request: Request<cluster::PutTopicRequest>) -> RpcResult<cluster::AdminResult> {

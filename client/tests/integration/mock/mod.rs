@@ -118,6 +118,8 @@ pub struct State {
     /// That user has no permissions.
     pub forbidden: bool,
     pub denials: usize,
+    /// What every node reports in its status.
+    pub warnings: Vec<String>,
     pub acl_requests: Vec<mq_protocol::cluster::ChangeAclRequest>,
     addresses: Vec<String>,
 }
