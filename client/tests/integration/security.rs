@@ -62,12 +62,15 @@ async fn serve_tls(mock: &MockCluster, dir: &Path) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let (address, backend) = (listener.local_addr().expect("bound").to_string(), mock.address(0));
     mock.state.lock().advertised = vec![address.clone()];
-    tokio::spawn(async move {
+    mq_runtime::tasks::spawn("tls-accept", async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (accept, backend) = (acceptor.accept(stream), backend.clone());
-            tokio::spawn(async move {
-                tokio::io::copy_bidirectional(&mut accept.await?, &mut TcpStream::connect(backend).await?)
-                    .await
+            mq_runtime::tasks::spawn("tls-proxy", async move {
+                let (Ok(mut client), Ok(mut server)) = (accept.await, TcpStream::connect(backend).await)
+                else {
+                    return;
+                };
+                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
         }
     });
@@ -205,6 +208,7 @@ fn created_secrets(mock: &MockCluster) -> Vec<String> {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a test's input, not a file of the store")]
 fn passwords_are_generated_or_read_and_never_echoed() {
     let (mock, dir) = (secured(), tempfile::tempdir().expect("a directory"));
     let run =
@@ -243,6 +247,7 @@ accounts:
 ";
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a test's input, not a file of the store")]
 fn import_keeps_the_decisions_of_rocketmq_4() {
     let (mock, dir) = (secured(), tempfile::tempdir().expect("a directory"));
     let import = |text: &str, option: &str, code| {

@@ -211,6 +211,7 @@ fn create(path: &Path, text: &str, mode: u32) -> io::Result<()> {
 }
 
 /// Creates or replaces a certificate in `dir` atomically.
+#[expect(clippy::disallowed_methods, reason = "the client does not depend on the store's file layer")]
 fn publish(dir: &Path, path: &Path, pem: &str) -> CliResult {
     let temporary = dir.join(format!(".{:016x}.tmp", random::u64()));
     create(&temporary, pem, CERTIFICATE_MODE).map_err(at(path))?;
