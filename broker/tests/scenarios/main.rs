@@ -36,6 +36,7 @@ mod missing_fields;
 mod mock_name_server;
 mod names;
 mod namespaces;
+mod node_tls;
 mod operator_input;
 mod placement;
 mod polling_groups;
