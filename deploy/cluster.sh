@@ -18,7 +18,7 @@
 #   deploy/cluster.sh add-gateway NODE          start a gateway (b4 ...) and route all remoting clients through it
 #   deploy/cluster.sh secure [--enforce]        secure a running cluster: two rolling restarts add TLS and the user admin but
 #                                               reject no client; then, with --enforce, a third requires TLS and credentials
-#   deploy/cluster.sh renew-certificates        replace the nodes' certificates and keys, without a restart
+#   deploy/cluster.sh renew-certificates        replace the nodes' certificates, without a restart
 #   deploy/cluster.sh logs [NODE] [-f]          last lines of the logs
 #   deploy/cluster.sh endpoints                 addresses for clients, brokers' APIs and name servers, as NAME=value
 #   deploy/cluster.sh demo [FILE] [--hold]      the demonstration (make demo FILE=...); --hold: leave it running
