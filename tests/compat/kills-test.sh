@@ -5,6 +5,7 @@
 # clients come through a node that lives on. A cell counts when it passed and the leader died in its middle: cells that no kill
 # met run again, at most COMPAT_ROUNDS times (default 50). Prints what failed; kills.py judges.
 # Environment: COMPAT_CLIENTS  which clients (default: python node java go rust)
+#              COMPAT_SECURE=1  on a secure cluster, each client as a user of its own
 #              COMPAT_LAYOUT=ip  one broker group on IP addresses, instead of three with host names
 #              MATRIX          file for the matrix of a run of all clients and cells (make matrices: docs/reference/compatibility-failover.md)
 set -euo pipefail
@@ -46,12 +47,11 @@ killer() {
 
 # A client's cells, round by round, each line with its time.
 rounds() {
-  local client=$1 left=$cells round tls=0 jobs=${COMPAT_JOBS:-6}
-  case $client in java | go) tls=1 ;; esac
+  local client=$1 left=$cells round jobs=${COMPAT_JOBS:-6}
   # Of a client that says nothing there is no result.
   : >"$work/cells-$client.txt"
   for round in $(seq "$ROUNDS"); do
-    COMPAT_JOBS=$jobs COMPAT_TLS=$tls COMPAT_RUN_ID=$run_id-$round "$here/run.sh" "$client" "${nodes[0]}" "$left" 2>>"$work/cells-$client.log" |
+    COMPAT_JOBS=$jobs COMPAT_RUN_ID=$run_id-$round client_program "$client" "${nodes[0]}" "$left" 2>>"$work/cells-$client.log" |
       while IFS= read -r line; do printf '%s %s\n' "$EPOCHREALTIME" "$line"; done >>"$work/cells-$client.txt" || true
     left=$(python3 "$here/kills.py" "$work" --left "$client" ${cells:+--cells "$cells"})
     [ -n "$left" ] || break

@@ -17,6 +17,8 @@ MARKS = {"pass": "green", "fail": "red", "lacks": "lacks", None: "–"}
 
 # Cells beyond those that RocketMQ was run with: checks of the protocol about one client.
 FURTHER = {"slow_route": ["node"], "max_body": ["node"], "namespace": ["node"], "rejected_ack": ["go"], "fifo_slow": ["java"]}
+if os.environ.get("COMPAT_SECURE") == "1":
+    FURTHER["denied"] = CLIENTS
 # Check 19: a push consumer of Python is there at once, or after 10 s when it misses its settings. Under 2 s on a machine
 # that does nothing else (make long: COMPAT_STARTUP_MS); else 30 cells and three clients at a time have to start.
 STARTUP_MS_MAX = {("python", "push"): int(os.environ.get("COMPAT_STARTUP_MS", 5000))}

@@ -8,6 +8,7 @@
 #                              what uses it by itself (Java, Go, which check no certificate), or all with TLS=1
 #   wait_for_clients           until all of them have ended, whatever their outcome
 # COMPAT_LAYOUT is `names` (default: three broker groups, nodes known by host name) or `ip` (one group, IP addresses).
+# COMPAT_SECURE=1: a secure cluster. Each client is a user that may use only its own topics and groups, and all but Rust use TLS.
 # The clients print stack traces of their own about every call that meets a dead node; they are shown when something fails.
 cluster=$here/../../deploy/cluster.sh
 work=$(mktemp -d)
@@ -20,6 +21,13 @@ case $layout in
   ip) layout_options=(--groups 1) ;;
   *) echo "error: COMPAT_LAYOUT must be names or ip, not '$layout'" >&2; exit 2 ;;
 esac
+secure=${COMPAT_SECURE:-0}
+case $secure in
+  0) ;;
+  1) layout_options+=(--secure); if [[ " ${clients[*]} " == *" rust "* ]]; then layout_options+=(--allow-plaintext); fi ;;
+  *) echo "error: COMPAT_SECURE must be 0 or 1, not '$secure'" >&2; exit 2 ;;
+esac
+unset MQADMIN_ACCESS_KEY MQADMIN_SECRET_KEY MQADMIN_TLS MQADMIN_TLS_CA COMPAT_ACCESS_KEY COMPAT_SECRET_KEY
 
 finish() {
   local status=$?
@@ -42,6 +50,7 @@ up() {
   endpoints=$("$cluster" endpoints --dir "$dir")
   IFS=, read -ra nodes <<<"$(sed -n 's/^CLIENTS=//p' <<<"$endpoints")"
   names=$(sed -n 's/^NAMES=//p' <<<"$endpoints")
+  if [ "$secure" = 1 ]; then create_users; fi
   # Only the rows of the clients that run.
   pattern=$(IFS='|'; echo "^compat-(${clients[*]})-")
   # Priority orders messages within a broker group only.
@@ -50,6 +59,25 @@ up() {
   "$bin/mqadmin" --namesrv "$names" topic create --namespace compat --topic compat-node-namespace >/dev/null
   # The groups of send_async and push are created on first use.
   create group groups "$pattern" '^compat-[a-z]*-(send-async|push)\t'
+  wait_for_clients
+}
+
+create_users() {
+  local client own admin=("$bin/mqadmin" --namesrv "$names")
+  # shellcheck source=/dev/null
+  . "$dir/security/admin.env"
+  cp "$MQADMIN_TLS_CA" "$work/authority.pem"
+  secret=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
+  for client in "${clients[@]}"; do
+    own="compat-$client-*"
+    printf %s "$secret" | "${admin[@]}" createUser -u "$client" --password-file -
+    "${admin[@]}" createAcl -s "User:$client" -r "Topic:$own,Topic:compat%$own" -a Pub,Sub -d Allow
+    "${admin[@]}" createAcl -s "User:$client" -r "Group:$own,Group:compat%$own,Topic:%DLQ%$own" -a Sub -d Allow
+  done >"$work/users.log"
+  "${admin[@]}" topic create --topic compat-forbidden >/dev/null
+  # The documented time until every broker knows a change.
+  sleep 5 &
+  running+=($!)
 }
 
 # create topic|group TABLE INCLUDE EXCLUDE OPTION...: creates the rows that match one pattern and not the other
@@ -82,10 +110,17 @@ authority() {
     -extfile <(echo "subjectAltName=IP:127.0.0.1,DNS:localhost") -out "$work/node.pem" 2>/dev/null
 }
 
+# client_program NAME ENDPOINT WHAT
+client_program() {
+  local tls=${TLS:-0} user=""
+  case $1:$secure in java:* | go:* | python:1 | node:1) tls=1 ;; esac
+  if [ "$secure" = 1 ]; then user=$1; fi
+  COMPAT_ACCESS_KEY=$user COMPAT_SECRET_KEY=${user:+$secret} COMPAT_TLS=$tls GRPC_DEFAULT_SSL_ROOTS_FILE_PATH=$work/authority.pem \
+    in_client "$here/run.sh" "$@"
+}
+
 run_client() {
-  local tls=${TLS:-0}
-  case $1 in java | go) tls=1 ;; esac
-  COMPAT_TLS=$tls GRPC_DEFAULT_SSL_ROOTS_FILE_PATH=$work/authority.pem in_client "$here/run.sh" "$1" "$2" "$3" >"$work/$4-$1.jsonl" 2>"$work/$4-$1.log" &
+  client_program "$1" "$2" "$3" >"$work/$4-$1.jsonl" 2>"$work/$4-$1.log" &
   running+=($!)
 }
 

@@ -3,6 +3,7 @@
 # end of that, and everything that was confirmed is received.
 #   tests/compat/outage-test.sh BINARIES [SECONDS]    needs root: clients and nodes have networks of their own
 # Environment: COMPAT_CLIENTS  which clients (default: python)
+#              COMPAT_SECURE=1  on a secure cluster, each client as a user of its own
 #              COMPAT_LAYOUT=ip  one broker group on IP addresses, instead of three with host names
 set -euo pipefail
 bin=$(cd "${1:?usage: tests/compat/outage-test.sh BINARIES [SECONDS]}" && pwd)

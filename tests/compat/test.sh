@@ -7,6 +7,7 @@
 # 3. the same, and all six processes are killed at once and started again.
 # Prints what failed; writes the matrix to MATRIX when that is set (make matrices: docs/reference/compatibility.md).
 # Environment: COMPAT_CLIENTS  which clients (default: python node java go rust)
+#              COMPAT_SECURE=1  on a secure cluster, each client as a user of its own
 #              COMPAT_LAYOUT=ip  one broker group on IP addresses, instead of three with host names
 #              COMPAT_SKIP_FAILOVER=1  without parts 2 and 3
 #              COMPAT_KILLS=N  part 2 N times, each with a leader of the time (default 1)
@@ -20,8 +21,12 @@ read -ra clients <<<"${COMPAT_CLIENTS:-python node java go rust}"
 # shellcheck source-path=SCRIPTDIR
 . "$here/on-cluster.sh"
 install_clients
-authority
-up --port-base auto --set "tls.certificate=$work/node.pem" --set "tls.key=$work/node.key"
+if [ "$secure" = 1 ]; then
+  up --port-base auto
+else
+  authority
+  up --port-base auto --set "tls.certificate=$work/node.pem" --set "tls.key=$work/node.key"
+fi
 run_id=${COMPAT_RUN_ID:-$(date +%s)}
 export COMPAT_SECONDS=${COMPAT_SECONDS:-30} COMPAT_RATE=${COMPAT_RATE:-20}
 

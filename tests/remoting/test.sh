@@ -5,6 +5,7 @@
 # PEER is a directory (java), a directory and a version (java-4.9.8), or dev: Java 4.9.8 against `mqbroker dev`.
 # Environment: MATRIX=FILE        with `full` and all peers: rewrites the result tables in FILE
 #              REMOTING_PEER_JOBS number of peers that run at the same time (default: 4 for quick, 2 for full)
+#              REMOTING_SECURE=1  a secure cluster; each client is a user that may use only its own topics and groups
 # Exit status: 0 every case passed, 1 a case failed or was skipped, 2 invalid usage.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -12,7 +13,7 @@ readonly PEERS=(java-5.5.0 java-4.9.8 spring-2.3.6 go-2.1.2 go-master tools-5.5.
 readonly PEER_SECONDS_MAX=1200
 readonly CLUSTER=$here/../../deploy/cluster.sh
 
-usage() { echo "error: $*" >&2; sed -n '2,8s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
+usage() { echo "error: $*" >&2; sed -n '2,9s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
 # select_peers PEER...: sets `peers`
 select_peers() {
@@ -44,15 +45,48 @@ finish() {
 }
 
 start_cluster() {
-  local endpoints
-  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers test \
+  local endpoints security=()
+  if [ "$secure" = 1 ]; then
+    security=(--secure)
+    if [[ " ${peers[*]} " == *" go-2.1.2 "* ]]; then security+=(--allow-plaintext); fi
+  fi
+  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers test "${security[@]}" \
     --set auto_create_topics=true --set remoting.vip_channel=true \
     --set limits.transaction_check_after_ms=2000 --set limits.transaction_check_interval_ms=3000 \
     --set limits.transaction_checks_max=100 >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
   endpoints=$("$CLUSTER" endpoints --dir "$work/cluster")
   namesrv=$(sed -n 's/^NAMES=//p' <<<"$endpoints" | tr , ';')
   grpc=$(sed -n 's/^CLIENTS=\([^,]*\).*/\1/p' <<<"$endpoints")
-  "$bin/mqadmin" --namesrv "${namesrv//;/,}" topic create --topic RMQ_SYS_TRACE_TOPIC >>"$work/up.log"
+  if [ "$secure" = 1 ]; then create_users >>"$work/up.log"; fi
+  mqadmin topic create --topic RMQ_SYS_TRACE_TOPIC >>"$work/up.log"
+}
+
+mqadmin() { "$bin/mqadmin" --namesrv "${namesrv//;/,}" "$@"; }
+
+# The peers set up their topics and groups as the administrator, whose credentials stay in the environment.
+create_users() {
+  local user
+  # shellcheck source=/dev/null
+  . "$work/cluster/security/admin.env"
+  secret=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
+  for user in java spring go; do
+    printf %s "$secret" | mqadmin createUser -u $user --password-file -
+    mqadmin createAcl -s User:$user -r "Topic:$user-*,Topic:tenant%$user-*,Topic:RMQ_SYS_TRACE_TOPIC" -a Pub,Sub -d Allow
+    mqadmin createAcl -s User:$user -r "Group:$user-*,Group:tenant%$user-*,Topic:%DLQ%$user-*" -a Sub -d Allow
+    mqadmin createAcl -s User:$user -r Topic:local_REPLY_TOPIC -a Pub -d Allow
+  done
+  # The documented time until every broker knows a change.
+  sleep 5
+}
+
+# use_credentials PEER: exports what the peer needs for the secure cluster
+use_credentials() {
+  if [ "$1" = dev ]; then
+    unset MQADMIN_ACCESS_KEY MQADMIN_SECRET_KEY MQADMIN_TLS_CA
+    return 0
+  fi
+  export REMOTING_ACCESS_KEY=${1%%-*} REMOTING_SECRET_KEY=$secret
+  export JDK_JAVA_OPTIONS="-Dtls.enable=true -Dtls.test.mode.enable=false -Dtls.client.authServer=true \"-Dtls.client.trustCertPath=$MQADMIN_TLS_CA\""
 }
 
 start_dev() {
@@ -80,6 +114,7 @@ run_peer() {
     command+=(quick)
   fi
   mkdir -p "$work/$peer"
+  if [ "$secure" = 1 ]; then use_credentials "$peer"; fi
   GRPC_ENDPOINT=$grpc MQ_BIN=$bin TMPDIR=$work/$peer timeout --kill-after 10 $PEER_SECONDS_MAX "${command[@]}" \
     >>"$work/$peer.jsonl" 2>>"$work/$peer.log" &
   trap 'kill $!' TERM
@@ -100,6 +135,9 @@ case ${1:-} in quick | full) mode=$1; shift ;; esac
 select_peers "$@"
 if [ "$mode" = quick ]; then jobs_max=${REMOTING_PEER_JOBS:-4}; else jobs_max=${REMOTING_PEER_JOBS:-2}; fi
 [[ $jobs_max =~ ^[1-9][0-9]?$ ]] || usage "REMOTING_PEER_JOBS must be a number from 1 to 99, not '$jobs_max'"
+secure=${REMOTING_SECURE:-0}
+[[ $secure == [01] ]] || usage "REMOTING_SECURE must be 0 or 1, not '$secure'"
+unset MQADMIN_ACCESS_KEY MQADMIN_SECRET_KEY MQADMIN_TLS MQADMIN_TLS_CA REMOTING_ACCESS_KEY REMOTING_SECRET_KEY
 if [ -n "${MATRIX:-}" ]; then
   [[ $mode == full && ${#peers[@]} -eq ${#PEERS[@]} ]] || usage "MATRIX needs a full run of all peers"
   [ -w "$MATRIX" ] || usage "MATRIX: cannot write '$MATRIX'"

@@ -30,7 +30,13 @@ func push(t *test) string {
 }
 
 func (t *test) pullConsumer() rocketmq.PullConsumer {
-	c := must(rocketmq.NewPullConsumer(consumerOptions(t.name, consumer.WithConsumeFromWhere(consumer.ConsumeFromFirstOffset))...))
+	instance := newInstance()
+	if !user.IsEmpty() {
+		// In 2.1.2 a pull consumer does not sign its requests to name servers, so it has to share a producer's connections.
+		t.producer(producer.WithInstanceName(instance))
+	}
+	options := consumerOptions(t.name, consumer.WithInstance(instance), consumer.WithConsumeFromWhere(consumer.ConsumeFromFirstOffset))
+	c := must(rocketmq.NewPullConsumer(options...))
 	check(c.Subscribe(t.name, everything))
 	t.start(c)
 	return c

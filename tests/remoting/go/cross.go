@@ -97,9 +97,17 @@ func fromGRPCGzip(t *test) string {
 	url := "http://" + splitAddresses(os.Getenv("GRPC_ENDPOINT"))[0] + "/apache.rocketmq.v2.MessagingService/SendMessage"
 	request := must(http.NewRequest(http.MethodPost, url, bytes.NewReader(frame)))
 	request.Header = http.Header{"Content-Type": {"application/grpc"}, "Te": {"trailers"}, "X-Mq-Client-Id": {t.name}}
-	var protocols http.Protocols
-	protocols.SetUnencryptedHTTP2(true)
-	response := must((&http.Client{Transport: &http.Transport{Protocols: &protocols}, Timeout: patience}).Do(request))
+	now := time.Now().UTC().Format("20060102T150405Z")
+	request.Header.Set("X-Mq-Date-Time", now)
+	request.Header.Set("Authorization",
+		fmt.Sprintf("MQv2-HMAC-SHA1 Credential=%s, SignedHeaders=x-mq-date-time, Signature=%x", user.AccessKey, hmacSHA1(user.SecretKey, now)))
+	transport := &http.Transport{Protocols: &http.Protocols{}}
+	transport.Protocols.SetUnencryptedHTTP2(true)
+	if caFile != "" {
+		request.URL.Scheme, transport.TLSClientConfig = "https", tlsConfig()
+		transport.Protocols.SetHTTP2(true)
+	}
+	response := must((&http.Client{Transport: transport, Timeout: patience}).Do(request))
 	defer response.Body.Close()
 	body := must(io.ReadAll(response.Body))
 	statusOK := binary.AppendUvarint([]byte{1 << 3}, 20000)

@@ -28,6 +28,10 @@ var (
 	background = context.Background()
 	everything = consumer.MessageSelector{}
 	instances  atomic.Int64
+
+	producerTLS []producer.Option
+	consumerTLS []consumer.Option
+	adminTLS    []admin.AdminOption
 )
 
 func require(condition bool, format string, arguments ...any) {
@@ -73,15 +77,17 @@ func newInstance() string {
 }
 
 func producerOptions(group string, more ...producer.Option) []producer.Option {
-	return append([]producer.Option{
+	return slices.Concat([]producer.Option{
 		producer.WithNsResolver(resolver()), producer.WithGroupName(group), producer.WithInstanceName(newInstance()),
-	}, more...)
+		producer.WithCredentials(user),
+	}, producerTLS, more)
 }
 
 func consumerOptions(group string, more ...consumer.Option) []consumer.Option {
-	return append([]consumer.Option{
+	return slices.Concat([]consumer.Option{
 		consumer.WithNsResolver(resolver()), consumer.WithGroupName(group), consumer.WithInstance(newInstance()),
-	}, more...)
+		consumer.WithCredentials(user),
+	}, consumerTLS, more)
 }
 
 // test is a running case. Its name is unique, and is also the name of its topic and groups.
@@ -102,10 +108,14 @@ func (t *test) start(c client) {
 
 // createTopic creates a topic in every broker group and returns its queues.
 func createTopic(topic string) (queues []*primitive.MessageQueue) {
-	tool := must(admin.NewAdmin(admin.WithResolver(resolver())))
+	tool := must(admin.NewAdmin(append([]admin.AdminOption{admin.WithResolver(resolver()), admin.WithCredentials(administrator)}, adminTLS...)...))
 	defer tool.Close()
 	groups := leaders()
 	for _, address := range groups {
+		if !administrator.IsEmpty() {
+			// The admin client signs its requests to brokers only once this method has been called.
+			must(tool.GetAllSubscriptionGroup(background, address, patience))
+		}
 		check(tool.CreateTopic(background, admin.WithTopicCreate(topic), admin.WithBrokerAddrCreate(address),
 			admin.WithReadQueueNums(queuesPerGroup), admin.WithWriteQueueNums(queuesPerGroup)))
 	}

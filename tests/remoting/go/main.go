@@ -73,6 +73,9 @@ var nameServers []string
 
 func main() {
 	log.SetFlags(0)
+	if !user.IsEmpty() {
+		cases = append(cases, testCase{name: "denied", run: denied, quick: true})
+	}
 	switch arguments := os.Args[1:]; {
 	case len(arguments) >= 3 && arguments[0] == "cases":
 		nameServers = splitAddresses(arguments[2])

@@ -243,7 +243,7 @@ func trace(t *test) string {
 	traceTopic := t.name + "-trace"
 	createTopic(t.name)
 	createTopic(traceTopic)
-	config := &primitive.TraceConfig{TraceTopic: traceTopic, GroupName: t.name, Access: primitive.Local, Resolver: resolver()}
+	config := &primitive.TraceConfig{TraceTopic: traceTopic, GroupName: t.name, Access: primitive.Local, Resolver: resolver(), Credentials: user}
 	id := send(t.producer(producer.WithTrace(config)), t.message("traced")).MsgID
 	t.subscribe(subscriber{options: []consumer.Option{consumer.WithTrace(config)}}).expect("traced")
 	traces := t.subscribe(subscriber{topic: traceTopic, group: traceTopic})

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"crypto/tls"
 	"encoding/binary"
 	"encoding/json"
 	"io"
@@ -36,9 +37,14 @@ type command struct {
 // call sends one request on a new connection and returns the response.
 func call(address string, code int, extFields fields, body []byte) (response command) {
 	connection := must(net.DialTimeout("tcp", address, patience))
+	if caFile != "" {
+		config := tlsConfig()
+		config.ServerName, _, _ = net.SplitHostPort(address)
+		connection = tls.Client(connection, config)
+	}
 	defer connection.Close()
 	check(connection.SetDeadline(time.Now().Add(patience)))
-	header := must(json.Marshal(command{Code: code, Language: "GO", ExtFields: extFields}))
+	header := must(json.Marshal(command{Code: code, Language: "GO", ExtFields: signed(extFields, body)}))
 	frame := binary.BigEndian.AppendUint32(nil, uint32(4+len(header)+len(body)))
 	frame = binary.BigEndian.AppendUint32(frame, uint32(len(header)))
 	must(connection.Write(append(append(frame, header...), body...)))

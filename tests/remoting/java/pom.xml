@@ -29,6 +29,22 @@
       <version>5.2.0</version>
     </dependency>
   </dependencies>
+  <profiles>
+    <!-- AclClientRPCHook, which 5.5.0 has in the client. -->
+    <profile>
+      <id>v4</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.rocketmq</groupId>
+          <artifactId>rocketmq-acl</artifactId>
+          <version>${rocketmq.version}</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>v5</id>
+    </profile>
+  </profiles>
   <build>
     <plugins>
       <plugin>

@@ -30,7 +30,7 @@ mkdir -p "$work"
   flock --wait 900 9
   if [ ! -d "$lib" ]; then
     rm -rf "$work/new"
-    MAVEN_OPTS="${jvm[*]} ${MAVEN_OPTS:-}" mvn -q -B -f "$here/pom.xml" "-Drocketmq.version=$version" \
+    MAVEN_OPTS="${jvm[*]} ${MAVEN_OPTS:-}" mvn -q -B -f "$here/pom.xml" "-Drocketmq.version=$version" "-Pv${version%%.*}" \
       dependency:copy-dependencies "-DoutputDirectory=$work/new/lib"
     mv "$work/new" "$jars"
   fi

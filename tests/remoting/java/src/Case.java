@@ -13,6 +13,7 @@ import org.apache.rocketmq.client.consumer.DefaultMQPullConsumer;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.PullResult;
 import org.apache.rocketmq.client.consumer.PullStatus;
+import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
 import org.apache.rocketmq.client.consumer.store.ReadOffsetType;
 import org.apache.rocketmq.client.consumer.store.RemoteBrokerOffsetStore;
 import org.apache.rocketmq.client.impl.MQClientManager;
@@ -97,7 +98,7 @@ final class Case {
     }
 
     DefaultMQProducer producer() throws Exception {
-        if (producer == null) producer = start(new DefaultMQProducer(uniqueName()));
+        if (producer == null) producer = start(new DefaultMQProducer(uniqueName(), Credentials.USER));
         return producer;
     }
 
@@ -122,6 +123,10 @@ final class Case {
         return spread(topic, Messages.numbered(prefix, count * cluster.queues(topic).size()));
     }
 
+    static DefaultMQPushConsumer pushConsumer(String group, boolean traced) {
+        return new DefaultMQPushConsumer(group, Credentials.USER, new AllocateMessageQueueAveragely(), traced, null);
+    }
+
     /** Configures a consumer, but does not start it. Its shutdown waits for running listeners and then commits the offsets. */
     DefaultMQPushConsumer push(DefaultMQPushConsumer consumer, String topic) throws Exception {
         configure(consumer, consumer::shutdown);
@@ -133,7 +138,7 @@ final class Case {
     }
 
     DefaultMQPushConsumer push(String group, String topic) throws Exception {
-        return push(new DefaultMQPushConsumer(group), topic);
+        return push(pushConsumer(group, false), topic);
     }
 
     /** Starts the consumer with a concurrent listener. */
@@ -159,7 +164,7 @@ final class Case {
 
     /** Configures a consumer, but does not start it. */
     DefaultLitePullConsumer litePull(String group) {
-        DefaultLitePullConsumer consumer = new DefaultLitePullConsumer(group);
+        DefaultLitePullConsumer consumer = new DefaultLitePullConsumer(group, Credentials.USER);
         configure(consumer, consumer::shutdown);
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.setAutoCommit(false);
@@ -167,7 +172,7 @@ final class Case {
     }
 
     DefaultMQPullConsumer startPull(String group) throws Exception {
-        DefaultMQPullConsumer consumer = new DefaultMQPullConsumer(group);
+        DefaultMQPullConsumer consumer = new DefaultMQPullConsumer(group, Credentials.USER);
         configure(consumer, consumer::shutdown);
         consumer.start();
         return consumer;

@@ -15,7 +15,7 @@ final class Cluster {
     static final int TOPIC_NOT_EXIST = 17;
 
     final String namesrv;
-    final DefaultMQAdminExt admin = new DefaultMQAdminExt(Case.REQUEST_MS);
+    final DefaultMQAdminExt admin = new DefaultMQAdminExt(Credentials.ADMIN, Case.REQUEST_MS);
 
     /** Waits for a first response: on a loaded machine, loading classes can exceed the client's fixed connect timeout of 3 s. */
     Cluster(String namesrv) throws Exception {

@@ -18,29 +18,37 @@ import java.util.concurrent.TimeUnit;
 import java.util.zip.GZIPOutputStream;
 import org.apache.rocketmq.client.apis.ClientConfiguration;
 import org.apache.rocketmq.client.apis.ClientServiceProvider;
+import org.apache.rocketmq.client.apis.StaticSessionCredentialsProvider;
 import org.apache.rocketmq.client.apis.consumer.FilterExpression;
 import org.apache.rocketmq.client.apis.consumer.SimpleConsumer;
 import org.apache.rocketmq.client.apis.message.MessageView;
 import org.apache.rocketmq.client.apis.producer.Producer;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
+import org.apache.rocketmq.client.java.misc.ClientId;
+import org.apache.rocketmq.client.java.rpc.Signature;
 import org.apache.rocketmq.common.message.Message;
 import org.apache.rocketmq.common.message.MessageClientIDSetter;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.shaded.com.google.protobuf.ByteString;
+import org.apache.rocketmq.shaded.grpc.netty.GrpcSslContexts;
 import org.apache.rocketmq.shaded.grpc.netty.NettyChannelBuilder;
 import org.apache.rocketmq.shaded.io.grpc.ManagedChannel;
 import org.apache.rocketmq.shaded.io.grpc.Metadata;
+import org.apache.rocketmq.shaded.io.grpc.netty.shaded.io.netty.handler.ssl.util.InsecureTrustManagerFactory;
 import org.apache.rocketmq.shaded.io.grpc.stub.MetadataUtils;
 
 /** Messages between the remoting client and the gRPC client (rocketmq-client-java). */
 final class GrpcCases {
     private static final String ENDPOINT = System.getenv().getOrDefault("GRPC_ENDPOINT", "");
+    private static final boolean TLS = Boolean.getBoolean("tls.enable");
 
     private GrpcCases() {}
 
     private static ClientConfiguration configuration() throws Case.Skipped {
         if (ENDPOINT.isEmpty()) throw new Case.Skipped("GRPC_ENDPOINT is not set");
-        return ClientConfiguration.newBuilder().setEndpoints(ENDPOINT).enableSsl(false).setRequestTimeout(Duration.ofMillis(Case.REQUEST_MS)).build();
+        var builder = ClientConfiguration.newBuilder().setEndpoints(ENDPOINT).enableSsl(TLS).setRequestTimeout(Duration.ofMillis(Case.REQUEST_MS));
+        if (Credentials.USER != null) builder.setCredentialProvider(new StaticSessionCredentialsProvider(Credentials.ACCESS_KEY, Credentials.SECRET_KEY));
+        return builder.build();
     }
 
     static String toGrpc(Case c) throws Exception {
@@ -109,10 +117,11 @@ final class GrpcCases {
         var message = apache.rocketmq.v2.Message.newBuilder().setTopic(Resource.newBuilder().setName(topic)).setBody(compressed.toByteString())
             .setSystemProperties(SystemProperties.newBuilder().setMessageId(MessageClientIDSetter.createUniqID()).setTag("tag")
                 .setBodyEncoding(Encoding.GZIP).setMessageType(MessageType.NORMAL).setBornHost("stub"));
-        Metadata headers = new Metadata();
-        headers.put(Metadata.Key.of("x-mq-client-id", Metadata.ASCII_STRING_MARSHALLER), topic);
+        Metadata headers = Signature.sign(configuration(), new ClientId());
         int colon = ENDPOINT.lastIndexOf(':');
-        ManagedChannel channel = NettyChannelBuilder.forAddress(ENDPOINT.substring(0, colon), Integer.parseInt(ENDPOINT.substring(colon + 1))).usePlaintext().build();
+        var builder = NettyChannelBuilder.forAddress(ENDPOINT.substring(0, colon), Integer.parseInt(ENDPOINT.substring(colon + 1)));
+        ManagedChannel channel = (TLS ? builder.sslContext(GrpcSslContexts.forClient().trustManager(InsecureTrustManagerFactory.INSTANCE).build())
+            : builder.usePlaintext()).build();
         try {
             var status = MessagingServiceGrpc.newBlockingStub(channel).withDeadlineAfter(Case.REQUEST_MS, TimeUnit.MILLISECONDS)
                 .withInterceptors(MetadataUtils.newAttachHeadersInterceptor(headers)).sendMessage(SendMessageRequest.newBuilder().addMessages(message).build()).getStatus();

@@ -25,7 +25,7 @@ public final class Main {
     private static final int CASE_SECONDS_MAX = 300;
     private static final Set<String> QUICK = Set.of("send_sync", "send_async", "send_oneway", "send_batch", "send_selector",
         "compression", "transaction_check", "request_reply", "push", "orderly_locks", "lite_pull_subscribe", "pull", "tag_filter",
-        "sql_invalid", "retry_dead_letter", "restart", "to_grpc", "from_grpc", "timer");
+        "sql_invalid", "retry_dead_letter", "restart", "to_grpc", "from_grpc", "timer", "denied");
     private static final Set<String> QUICK_OF_4_9_4 = Set.of("send_sync", "send_batch", "push");
     /** 4.9.4 differs from 4.9.8 in that its requests do not name the broker, which these cases cover. */
     private static final Set<String> CASES_OF_4_9_4 = Set.of("send_sync", "send_async", "send_oneway", "send_batch",
@@ -83,6 +83,7 @@ public final class Main {
         all.put("consume_from_timestamp", OffsetCases::fromTimestamp);
         all.put("restart", OffsetCases::restart);
         all.put("reset_stopped", OffsetCases::resetStopped);
+        if (Credentials.USER != null) all.put("denied", DeniedCase::run);
         if (version.equals("4.9.4")) all.keySet().retainAll(CASES_OF_4_9_4);
         return all;
     }
@@ -167,7 +168,7 @@ public final class Main {
         return ok;
     }
 
-    private static String describe(Throwable error) {
+    static String describe(Throwable error) {
         String text = error instanceof AssertionError ? error.getMessage() : error.toString();
         return error.getCause() == null ? text : text + "; caused by " + describe(error.getCause());
     }

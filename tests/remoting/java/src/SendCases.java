@@ -244,7 +244,7 @@ final class SendCases {
 
     static String requestReply(Case c) throws Exception {
         String topic = c.topic();
-        DefaultMQProducer replier = c.start(new DefaultMQProducer(c.uniqueName()));
+        DefaultMQProducer replier = c.start(new DefaultMQProducer(c.uniqueName(), Credentials.USER));
         DefaultMQPushConsumer consumer = c.push(c.group(), topic);
         List<Exception> errors = new CopyOnWriteArrayList<>();
         consumer.registerMessageListener((MessageListenerConcurrently) (requests, context) -> {
@@ -280,8 +280,8 @@ final class SendCases {
         String topic = c.topic(), producerGroup = c.uniqueName(), group = c.group();
         Map<MessageQueue, Long> offsets = c.maxOffsets(TopicValidator.RMQ_SYS_TRACE_TOPIC);
         Check.that(!offsets.isEmpty(), TopicValidator.RMQ_SYS_TRACE_TOPIC + " has no route");
-        Inbox inbox = Case.listen(c.push(new DefaultMQPushConsumer(group, true, null), topic));
-        String id = Case.sent(c.start(new DefaultMQProducer(producerGroup, true, null)).send(Messages.of(topic, "traced"))).getMsgId();
+        Inbox inbox = Case.listen(c.push(Case.pushConsumer(group, true), topic));
+        String id = Case.sent(c.start(new DefaultMQProducer(producerGroup, Credentials.USER, true, null)).send(Messages.of(topic, "traced"))).getMsgId();
         inbox.await(List.of("traced"));
         Map<TraceType, TraceContext> traces = new EnumMap<>(TraceType.class);
         Check.await(() -> "three trace records; found " + traces.keySet(), Check.WAIT_SECONDS, () -> {
@@ -307,11 +307,11 @@ final class SendCases {
         c.cluster.createTopic("tenant%" + topic);
         c.cluster.createGroup("tenant%" + group);
         List<String> outside = c.fill(topic, "outside", 1), inside = Messages.numbered("inside", 12);
-        DefaultMQProducer producer = new DefaultMQProducer(c.uniqueName());
+        DefaultMQProducer producer = new DefaultMQProducer(c.uniqueName(), Credentials.USER);
         producer.setNamespace("tenant");
         c.start(producer);
         for (String body : inside) Case.sent(producer.send(Messages.of(topic, body)));
-        DefaultMQPushConsumer consumer = new DefaultMQPushConsumer(group);
+        DefaultMQPushConsumer consumer = Case.pushConsumer(group, false);
         consumer.setNamespace("tenant");
         Inbox inbox = Case.listen(c.push(consumer, topic));
         Case.expectExactly(consumer, inbox, inside);

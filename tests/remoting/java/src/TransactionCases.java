@@ -35,7 +35,7 @@ final class TransactionCases {
     private TransactionCases() {}
 
     private static TransactionMQProducer start(Case c, String group, Listener listener) throws Exception {
-        TransactionMQProducer producer = new TransactionMQProducer(group);
+        TransactionMQProducer producer = new TransactionMQProducer(group, Credentials.USER);
         producer.setTransactionListener(listener);
         // RocketMQ checks only producers that have sent a heartbeat since they learned the route.
         producer.setHeartbeatBrokerInterval(2000);

@@ -29,7 +29,7 @@ final class Release {
     static synchronized DefaultMQProducer compressingProducer(String group, CompressionType type) {
         System.setProperty(MixAll.MESSAGE_COMPRESS_TYPE, type.name());
         try {
-            return new DefaultMQProducer(group);
+            return new DefaultMQProducer(group, Credentials.USER);
         } finally {
             System.clearProperty(MixAll.MESSAGE_COMPRESS_TYPE);
         }

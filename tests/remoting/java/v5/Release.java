@@ -27,7 +27,7 @@ final class Release {
     }
 
     static DefaultMQProducer compressingProducer(String group, CompressionType type) {
-        DefaultMQProducer producer = new DefaultMQProducer(group);
+        DefaultMQProducer producer = new DefaultMQProducer(group, Credentials.USER);
         producer.setCompressType(type);
         return producer;
     }

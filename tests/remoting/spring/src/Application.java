@@ -15,6 +15,7 @@ import org.apache.rocketmq.client.impl.MQClientManager;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.common.TopicConfig;
 import org.apache.rocketmq.remoting.protocol.route.BrokerData;
+import org.apache.rocketmq.spring.support.RocketMQUtil;
 import org.springframework.boot.Banner;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.boot.builder.SpringApplicationBuilder;
@@ -23,10 +24,11 @@ import org.springframework.context.ConfigurableApplicationContext;
 /** Starts one application with the selected cases as its beans, and runs them: {@code PEER NAMESRV [CASE...]}. */
 @EnableAutoConfiguration
 public class Application {
+    static final String ACCESS_KEY = System.getenv().getOrDefault("REMOTING_ACCESS_KEY", "");
     private static final int QUEUES_PER_GROUP = 2;
     private static final long TIMEOUT_MS = 10_000;
     private static final ObjectMapper JSON = new ObjectMapper();
-    private static final List<String> QUICK = List.of("sync", "async", "orderly", "tag", "transaction", "lite_pull");
+    private static final List<String> QUICK = List.of("sync", "async", "orderly", "tag", "transaction", "lite_pull", "denied");
     private static final Map<String, Class<? extends Case>> CASES = Map.ofEntries(
             Map.entry("sync", Cases.Sync.class),
             Map.entry("async", Cases.Async.class),
@@ -39,6 +41,7 @@ public class Application {
             Map.entry("transaction", Cases.Transaction.class),
             Map.entry("transaction_check", Cases.TransactionCheck.class),
             Map.entry("request_reply", Cases.RequestReply.class),
+            Map.entry("denied", Cases.Denied.class),
             Map.entry("lite_pull", Cases.LitePull.class));
 
     public static void main(String[] arguments) {
@@ -64,7 +67,13 @@ public class Application {
                 System.exit(2);
             }
         }
-        return names.isEmpty() ? CASES : selected;
+        if (names.isEmpty()) {
+            selected.putAll(CASES);
+        }
+        if (ACCESS_KEY.isEmpty() && !names.contains("denied")) {
+            selected.remove("denied");
+        }
+        return selected;
     }
 
     private static boolean run(String peer, String nameServers, Map<String, Class<? extends Case>> selected) throws Exception {
@@ -75,6 +84,12 @@ public class Application {
                 .bannerMode(Banner.Mode.OFF)
                 .properties("prefix=" + prefix, "rocketmq.name-server=" + nameServers, "rocketmq.producer.group=" + prefix,
                         "rocketmq.producer.send-message-timeout=" + TIMEOUT_MS);
+        builder.properties("tls=" + Boolean.getBoolean("tls.enable"));
+        if (!ACCESS_KEY.isEmpty()) {
+            for (String client : List.of("rocketmq.producer", "rocketmq.consumer", "rocketmq.pull-consumer")) {
+                builder.properties(client + ".access-key=" + ACCESS_KEY, client + ".secret-key=${REMOTING_SECRET_KEY}", client + ".tls-enable=${tls}");
+            }
+        }
         if (selected.containsKey("lite_pull")) {
             builder.properties("rocketmq.pull-consumer.group=${prefix}-lite_pull", "rocketmq.pull-consumer.topic=${prefix}-lite_pull");
         }
@@ -106,8 +121,9 @@ public class Application {
     }
 
     /** Creates the topics in every broker group before the listeners look for them. */
-    private static void createTopics(String nameServers, String prefix, List<String> topics) throws Exception {
-        DefaultMQProducer producer = new DefaultMQProducer(prefix + "-admin");
+    static void createTopics(String nameServers, String prefix, List<String> topics) throws Exception {
+        DefaultMQProducer producer = RocketMQUtil.createDefaultMQProducer(
+                prefix + "-admin", System.getenv("MQADMIN_ACCESS_KEY"), System.getenv("MQADMIN_SECRET_KEY"), false, null);
         producer.setNamesrvAddr(nameServers);
         producer.start();
         MQClientAPIImpl api = MQClientManager.getInstance().getOrCreateMQClientInstance(producer).getMQClientAPIImpl();

@@ -5,9 +5,11 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
+import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.SendCallback;
 import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.common.message.MessageConst;
@@ -20,8 +22,11 @@ import org.apache.rocketmq.spring.core.RocketMQLocalRequestCallback;
 import org.apache.rocketmq.spring.core.RocketMQLocalTransactionListener;
 import org.apache.rocketmq.spring.core.RocketMQLocalTransactionState;
 import org.apache.rocketmq.spring.core.RocketMQReplyListener;
+import org.apache.rocketmq.spring.core.RocketMQTemplate;
 import org.apache.rocketmq.spring.support.RocketMQHeaders;
+import org.apache.rocketmq.spring.support.RocketMQUtil;
 import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.core.NestedExceptionUtils;
 import org.springframework.messaging.Message;
 import org.springframework.messaging.support.MessageBuilder;
 
@@ -33,7 +38,7 @@ final class Cases {
         return new String(body, StandardCharsets.UTF_8);
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-sync", consumerGroup = "${prefix}-sync")
+    @RocketMQMessageListener(topic = "${prefix}-sync", consumerGroup = "${prefix}-sync", tlsEnable = "${tls}")
     static class Sync extends Case implements RocketMQListener<MessageExt> {
         @Override
         public void onMessage(MessageExt m) {
@@ -56,7 +61,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-async", consumerGroup = "${prefix}-async")
+    @RocketMQMessageListener(topic = "${prefix}-async", consumerGroup = "${prefix}-async", tlsEnable = "${tls}")
     static class Async extends Case.Listening {
         @Override
         String run(String topic) throws Exception {
@@ -87,7 +92,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-oneway", consumerGroup = "${prefix}-oneway")
+    @RocketMQMessageListener(topic = "${prefix}-oneway", consumerGroup = "${prefix}-oneway", tlsEnable = "${tls}")
     static class OneWay extends Case.Listening {
         @Override
         String run(String topic) throws Exception {
@@ -98,7 +103,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-batch", consumerGroup = "${prefix}-batch")
+    @RocketMQMessageListener(topic = "${prefix}-batch", consumerGroup = "${prefix}-batch", tlsEnable = "${tls}")
     static class Batch extends Case.Listening {
         @Override
         String run(String topic) throws Exception {
@@ -109,7 +114,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-orderly", consumerGroup = "${prefix}-orderly", consumeMode = ConsumeMode.ORDERLY)
+    @RocketMQMessageListener(topic = "${prefix}-orderly", consumerGroup = "${prefix}-orderly", consumeMode = ConsumeMode.ORDERLY, tlsEnable = "${tls}")
     static class Orderly extends Case.Listening {
         @Override
         String run(String topic) throws Exception {
@@ -130,7 +135,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-delay", consumerGroup = "${prefix}-delay")
+    @RocketMQMessageListener(topic = "${prefix}-delay", consumerGroup = "${prefix}-delay", tlsEnable = "${tls}")
     static class Delay extends Case implements RocketMQListener<String> {
         private final Map<String, Long> arrivals = new ConcurrentHashMap<>();
 
@@ -154,7 +159,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-tag", consumerGroup = "${prefix}-tag", selectorExpression = "a || c")
+    @RocketMQMessageListener(topic = "${prefix}-tag", consumerGroup = "${prefix}-tag", selectorExpression = "a || c", tlsEnable = "${tls}")
     static class Tag extends Case.Listening {
         @Override
         String run(String topic) throws Exception {
@@ -170,7 +175,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-retry", consumerGroup = "${prefix}-retry", delayLevelWhenNextConsume = 1)
+    @RocketMQMessageListener(topic = "${prefix}-retry", consumerGroup = "${prefix}-retry", delayLevelWhenNextConsume = 1, tlsEnable = "${tls}")
     static class Retry extends Case implements RocketMQListener<MessageExt> {
         @Override
         public void onMessage(MessageExt message) {
@@ -206,7 +211,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-transaction", consumerGroup = "${prefix}-transaction")
+    @RocketMQMessageListener(topic = "${prefix}-transaction", consumerGroup = "${prefix}-transaction", tlsEnable = "${tls}")
     static class Transaction extends Case.Listening {
         @Override
         String run(String topic) throws Exception {
@@ -218,7 +223,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-transaction_check", consumerGroup = "${prefix}-transaction_check")
+    @RocketMQMessageListener(topic = "${prefix}-transaction_check", consumerGroup = "${prefix}-transaction_check", tlsEnable = "${tls}")
     static class TransactionCheck extends Case.Listening {
         @Autowired
         Decider decider;
@@ -236,7 +241,7 @@ final class Cases {
         }
     }
 
-    @RocketMQMessageListener(topic = "${prefix}-request_reply", consumerGroup = "${prefix}-request_reply")
+    @RocketMQMessageListener(topic = "${prefix}-request_reply", consumerGroup = "${prefix}-request_reply", tlsEnable = "${tls}")
     static class RequestReply extends Case implements RocketMQReplyListener<String, String> {
         @Override
         public String onMessage(String request) {
@@ -263,6 +268,44 @@ final class Cases {
             }
             expect(numbered("re: request", 6));
             return "6 matching replies";
+        }
+    }
+
+    static class Denied extends Case {
+        @Override
+        String run(String topic) throws Exception {
+            String forbidden = "forbidden-" + topic;
+            DefaultMQProducer own = template.getProducer();
+            Application.createTopics(own.getNamesrvAddr(), forbidden, List.of(forbidden));
+            DefaultMQProducer impostor = RocketMQUtil.createDefaultMQProducer(topic, Application.ACCESS_KEY, "wrong", false, null);
+            impostor.setNamesrvAddr(own.getNamesrvAddr());
+            impostor.setInstanceName(topic);
+            RocketMQTemplate other = new RocketMQTemplate();
+            other.setProducer(impostor);
+            other.afterPropertiesSet();
+            try {
+                return "forbidden topic: " + rejection(template, forbidden) + "; wrong secret: " + rejection(other, topic);
+            } finally {
+                other.destroy();
+            }
+        }
+
+        /** If a name server rejects the route lookup, a send reports only that there is no route. The lookup itself gives the reason. */
+        private static String rejection(RocketMQTemplate sender, String topic) throws Exception {
+            String text = failure(() -> sender.syncSend(topic, "denied"));
+            if (text.contains("No route info")) {
+                text = "no route; " + failure(() -> sender.getProducer().fetchPublishMessageQueues(topic));
+            }
+            require(text.contains("CODE: 16"), "expected code 16, got " + text);
+            return text;
+        }
+
+        private static String failure(Callable<?> action) {
+            try {
+                return "no error, but " + action.call();
+            } catch (Exception e) {
+                return NestedExceptionUtils.getMostSpecificCause(e).getMessage();
+            }
         }
     }
 

@@ -45,6 +45,12 @@ final class BrokerCases {
         }
     }
 
+    static void denied(Case c) throws Exception {
+        String address = c.cluster.masters().firstEntry().getValue();
+        Case.as(Cluster.ACCESS_KEY, "wrong", () -> c.attempt("updateTopic -b %s -t %s", address, c.topic).hasRow("CODE:", 16));
+        c.mqadmin("topicList").lacks(c.topic);
+    }
+
     static void keyValues(Case c) throws Exception {
         c.mqadmin("updateKvConfig -s %s -k key -v value", c.topic).has("success");
         Case.equal("value", c.admin.getKVConfig(c.topic, "key"), "the value");

@@ -13,6 +13,7 @@ import java.util.concurrent.TimeUnit;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
+import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
@@ -110,6 +111,16 @@ final class Case {
         attempt(format, values).hasRow("CODE:", code).has(remark);
     }
 
+    /** Runs mqadmin commands with other credentials. */
+    static void as(String accessKey, String secretKey, Check commands) throws Exception {
+        Cluster.logIn(accessKey, secretKey);
+        try {
+            commands.run();
+        } finally {
+            Cluster.logIn(Cluster.ACCESS_KEY, Cluster.SECRET_KEY);
+        }
+    }
+
     Output attempt(String format, Object... values) throws Exception {
         String line = String.format(format, values);
         commands.add(line.split(" ")[0]);
@@ -160,7 +171,7 @@ final class Case {
 
     DefaultMQProducer producer() throws Exception {
         if (producer == null) {
-            producer = new DefaultMQProducer(producerGroup);
+            producer = new DefaultMQProducer(producerGroup, cluster.hook);
             producer.setInstanceName(producerGroup);
             producer.setSendMsgTimeout(15_000);
             producer.setHeartbeatBrokerInterval(1_000);
@@ -181,7 +192,7 @@ final class Case {
 
     /** Starts a push consumer and returns its client id. It sends the messages "fail-N" to the dead-letter topic. */
     String startConsumer() throws Exception {
-        consumer = new DefaultMQPushConsumer(group);
+        consumer = new DefaultMQPushConsumer(group, cluster.hook, new AllocateMessageQueueAveragely());
         consumer.setInstanceName(group);
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.subscribe(topic, "a||b");

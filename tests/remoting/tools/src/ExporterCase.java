@@ -87,7 +87,7 @@ final class ExporterCase {
     /** The exporter derives the consumption latency from the first unconsumed message of each queue. */
     @SuppressWarnings("deprecation") // The exporter uses this class.
     private static void latency(Case c) throws Exception {
-        var consumer = new DefaultMQPullConsumer("TOOLS_CONSUMER");
+        var consumer = new DefaultMQPullConsumer("TOOLS_CONSUMER", c.cluster.hook);
         consumer.setInstanceName(c.topic);
         consumer.start();
         try {

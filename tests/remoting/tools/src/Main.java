@@ -12,7 +12,7 @@ import java.util.concurrent.TimeoutException;
 /** Runs the cases one after another, because mqadmin keeps its state and output in static fields. */
 public final class Main {
     private static final int CASE_SECONDS_MAX = 240;
-    private static final List<String> QUICK = List.of("cluster", "groups", "consumers", "unsupported");
+    private static final List<String> QUICK = List.of("cluster", "groups", "consumers", "unsupported", "denied", "users");
 
     interface Body {
         void run(Case c) throws Exception;
@@ -36,11 +36,12 @@ public final class Main {
         cases.put("maintenance", BrokerCases::maintenance);
         cases.put("export", BrokerCases::export);
         cases.put("exporter_calls", ExporterCase::run);
+        if (Cluster.SECURE) cases.put("denied", BrokerCases::denied);
         VersionCases.add(cases);
         List<String> selected = new ArrayList<>(arguments.length > 2 ? List.of() : cases.keySet());
         cases.put("write_permission", BrokerCases::writePermission);
         for (String name : List.of(arguments).subList(2, arguments.length)) {
-            selected.addAll(name.equals("quick") ? QUICK : List.of(name));
+            selected.addAll(name.equals("quick") ? QUICK.stream().filter(cases::containsKey).toList() : List.of(name));
         }
         if (!cases.keySet().containsAll(selected)) {
             System.err.println("error: unknown case in " + selected + "; the cases are " + cases.keySet());

@@ -19,6 +19,31 @@ final class VersionCases {
         cases.put("topic_types", VersionCases::topicTypes);
         cases.put("lists", VersionCases::lists);
         cases.put("dashboard_calls", VersionCases::dashboard);
+        if (Cluster.SECURE) cases.put("users", VersionCases::users);
+    }
+
+    private static void users(Case c) throws Exception {
+        String cluster = c.cluster.name, address = c.cluster.masters().firstEntry().getValue();
+        String user = "u" + c.topic, subject = "User:" + user, resource = "Topic:" + c.topic;
+        String create = "updateTopic -b " + address + " -r 1 -w 1 -t " + c.topic;
+        // With -c, a command is sent to every member of every broker group.
+        c.mqadmin("createUser -c %s -u %s -p first-secret -t Normal", cluster, user).has("success");
+        c.mqadmin("updateUser -b %s -u %s -p second-secret", address, user).has("success");
+        c.mqadmin("getUser -b %s -u %s", address, user).has(user).hasRow("Normal", "enable").lacks("-secret");
+        c.mqadmin("listUser -c %s", cluster).has(user, Cluster.ACCESS_KEY).lacks("-secret");
+        c.mqadmin("createAcl -c %s -s %s -r %s -a Pub -d Allow", cluster, subject, resource).has("success");
+        c.mqadmin("getAcl -b %s -s %s", address, subject).hasRow(subject, "Custom", resource, "[Pub]");
+        c.mqadmin("updateAcl -b %s -s %s -r %s -a Create,Update -i 127.0.0.0/8 -d Allow", address, subject, resource).has("success");
+        c.mqadmin("listAcl -c %s -s %s", cluster, subject).hasRow(resource, "[Create,", "Update]", "[127.0.0.0/8]", "Allow");
+        Case.as(user, "second-secret", () -> {
+            Case.eventually(() -> c.mqadmin(create).has("success"));
+            c.attempt(create + "_other").hasRow("CODE:", 16);
+            c.attempt("listUser -b %s", address).hasRow("CODE:", 16);
+        });
+        c.mqadmin("deleteAcl -b %s -s %s -r %s", address, subject, resource).has("success");
+        Case.as(user, "second-secret", () -> Case.eventually(() -> c.attempt(create).hasRow("CODE:", 16)));
+        c.mqadmin("deleteUser -c %s -u %s", cluster, user).has("success");
+        c.mqadmin("listUser -b %s", address).lacks(user);
     }
 
     private static void topicTypes(Case c) throws Exception {
