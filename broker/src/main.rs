@@ -11,6 +11,7 @@ use clap::{Args, Parser, Subcommand};
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, Config, Deps, StartError};
 use mq_node::listener::Bound;
+use mq_node::monitoring;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_runtime::admin_http::{self, Readiness};
 use mq_runtime::exit::Exit;
@@ -86,6 +87,7 @@ fn run(Run { mut config, namesrv }: Run) -> Result<Exit, NotStarted> {
     let mut warnings = loaded.environment_warnings();
     let namesrv_addr = std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default();
     warnings.extend(loaded.settings.warnings(&namesrv_addr.to_string_lossy()));
+    warnings.extend(loaded.settings.security_warnings());
     startup::init_logging(&mq_raft::log_filter("info"), &warnings)?;
     block_on(serve(&loaded.settings, None))
 }
@@ -93,7 +95,7 @@ fn run(Run { mut config, namesrv }: Run) -> Result<Exit, NotStarted> {
 fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {
     let _temporary = dev.create_temporary_directory()?;
     let config = dev.to_config();
-    let warnings = [dev::environment_warnings(), config.warnings("")].concat();
+    let warnings = [dev::environment_warnings(), config.warnings(""), config.security_warnings()].concat();
     startup::init_logging(&mq_raft::log_filter("warn"), &warnings)?;
     block_on(serve(&config, Some(&dev)))
 }
@@ -128,8 +130,11 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
             None => Readiness::not_ready("broker groups are starting"),
         }
     };
-    admin_http::serve(&lifecycle.tasks, "probes", admin_port, admin_http::probe_routes(Arc::new(probe)));
-    let start = Broker::start(config.clone(), Deps::system(), lifecycle.shutdown.clone());
+    let (probes, security) = (admin_http::probe_routes(Arc::new(probe)), Arc::new(OnceLock::new()));
+    monitoring::serve(&lifecycle.tasks, admin_port, probes, Arc::clone(&security));
+    let start = Broker::start_with(config.clone(), Deps::system(), lifecycle.shutdown.clone(), |tls| {
+        security.get_or_init(|| tls.clients().clone());
+    });
     let mut broker = start.await.map_err(NotStarted::Start)?;
     for warning in config.membership_warnings(&broker) {
         tracing::warn!("{warning}");
@@ -137,7 +142,7 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
     let _ = check.set(Box::new(broker.readiness()));
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));
-    admin_http::serve(&lifecycle.tasks, "metrics", metrics_port, admin_http::metrics_routes(metrics));
+    monitoring::serve(&lifecycle.tasks, metrics_port, admin_http::metrics_routes(metrics), security);
     if dev.is_some() {
         // The API port serves route queries, too.
         let routes = routes_port.as_ref().map_or(broker.api_address(), Bound::address);

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use mq_node::exposure::Exposure;
 use mq_node::tls::{NodeTlsSection, TlsSection};
 use mq_raft::{GroupConfig, Limits as RaftLimits, MemberConfig, Role};
 pub use mq_raft::{GroupSection, TimerProfile, TimersSection};
@@ -214,6 +215,15 @@ impl Config {
         tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
         node_tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
         log.validate()
+    }
+
+    /// Returns the warnings about unprotected listeners, to log at startup.
+    #[must_use]
+    pub fn security_warnings(&self) -> Vec<String> {
+        let listeners = vec![("api_listen", &*self.api_listen), ("metrics_listen", &*self.metrics_listen)];
+        let (raft_listen, tls, node_tls) = (&*self.raft_listen, self.tls.mode, self.node_tls.mode);
+        let auth_required = false;
+        Exposure { listeners, raft_listen, auth_required, tls, node_tls }.warnings()
     }
 
     /// Returns this node's configuration of the Raft group.

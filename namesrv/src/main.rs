@@ -1,11 +1,13 @@
 //! Entry point of `mqnamesrv`.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use mq_namesrv::dump::Names;
 use mq_namesrv::{Config, Deps, NameServer, StartError};
+use mq_node::monitoring;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_runtime::exit::Exit;
 use mq_runtime::metrics::Metrics;
@@ -54,7 +56,8 @@ fn run(args: ConfigArgs) -> Result<Exit, NotStarted> {
     if let Err(error) = loaded.settings.validate() {
         return Err(loaded.reject(&error.key, error.problem).into());
     }
-    startup::init_logging(&mq_raft::log_filter("info"), &loaded.environment_warnings())?;
+    let warnings = [loaded.environment_warnings(), loaded.settings.security_warnings()].concat();
+    startup::init_logging(&mq_raft::log_filter("info"), &warnings)?;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     startup::block_on(runtime.worker_threads(2).thread_name("api"), serve(&loaded.settings))
 }
@@ -68,7 +71,7 @@ async fn serve(config: &Config) -> Result<Exit, NotStarted> {
     let metrics = Metrics::new("mqnamesrv", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| server.register_metrics(registry));
     let routes = admin_http::metrics_routes(metrics).merge(admin_http::probe_routes(server.readiness()));
-    admin_http::serve(&lifecycle.tasks, "metrics", port, routes);
+    monitoring::serve(&lifecycle.tasks, port, routes, Arc::new(server.tls().clients().clone().into()));
     tracing::info!(cluster = config.cluster, node = config.node, api = %server.api_address(), "name server started");
     Ok(lifecycle.run(STOP_TIMEOUT, server.stop()).await)
 }

@@ -181,6 +181,12 @@ impl NameServer {
         self.api_address
     }
 
+    /// Returns the server's certificates.
+    #[must_use]
+    pub fn tls(&self) -> &Tls {
+        &self.node.tls
+    }
+
     /// Returns the current leader, if this node knows one.
     #[must_use]
     pub fn leader(&self) -> Option<LeaderInfo> {

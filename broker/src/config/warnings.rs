@@ -1,5 +1,6 @@
 //! Settings that are valid but probably do not do what the operator intends.
 
+use mq_node::exposure::Exposure;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
 use super::{Config, DiskSection, GroupSection};
@@ -30,6 +31,18 @@ impl Config {
         warnings.extend(self.broker.group.iter().filter_map(|group| self.group_warning(group)));
         warnings.extend(self.remoting_warning());
         warnings
+    }
+
+    /// Returns the warnings about unprotected listeners, to log at startup.
+    #[must_use]
+    pub fn security_warnings(&self) -> Vec<String> {
+        let mut listeners = vec![("client_listen", &*self.client_listen), ("api_listen", &*self.api_listen)];
+        let own_ports = self.remoting.port.iter().filter(|port| !self.is_api_port(port));
+        listeners.extend(own_ports.map(|port| ("remoting.port.listen", &*port.listen)));
+        listeners.push(("metrics_listen", &self.metrics_listen));
+        let (raft_listen, tls, node_tls) = (&*self.raft_listen, self.tls.mode, self.node_tls.mode);
+        let auth_required = false;
+        Exposure { listeners, raft_listen, auth_required, tls, node_tls }.warnings()
     }
 
     /// Warns where this node's configured Raft address differs from that in a group's stored membership, which wins.
