@@ -5,6 +5,7 @@ from typing import Literal
 
 SYSTEMS = {
     "raftmq": "RaftMQ",
+    "raftmq-secure": "RaftMQ secure",
     "previous": "RaftMQ b51986c",
     "bare": "bare log",
     "nats": "NATS",
@@ -13,8 +14,10 @@ SYSTEMS = {
     "kafka": "Kafka",
 }
 FSYNCING = ("nats", "rocketmq-safe", "kafka")
-SENDERS = ("raftmq", "bare", *FSYNCING)
+BOTH_MODES = ("raftmq", "raftmq-secure")
+SENDING_PEERS = ("bare", *FSYNCING)
 GROWTH_LIMIT = 1.5
+SECURE_LIMIT = 0.8
 
 Options = dict[str, int | str]
 
@@ -45,10 +48,12 @@ class Target:
     limit: float
     # Pairs of case and system.
     references: tuple[tuple[str, str], ...] = ()
+    system: str = "raftmq"
 
 
 def send(in_flight: int) -> Case:
-    return Case(f"send-{in_flight}", f"{in_flight:,} in flight", SENDERS, "send", {"in-flight": in_flight}, "p50_ms" if in_flight == 1 else "rate")
+    metric = "p50_ms" if in_flight == 1 else "rate"
+    return Case(f"send-{in_flight}", f"{in_flight:,} in flight", (*BOTH_MODES, *SENDING_PEERS), "send", {"in-flight": in_flight}, metric)
 
 
 def growth(name: str, title: str, workload: str, options: Options, broker_groups: int = 1) -> Case:
@@ -68,13 +73,13 @@ GROWTH = [
 # In the order of a round. 16 KiB comes late, because a process keeps the memory that it needed for those messages.
 CASES = [
     *(send(in_flight) for in_flight in (1, 16, 128, 1024)),
-    Case("open-loop", "open loop at 2,000 messages/s", SENDERS, "send", {"rate": 2000}, "p99_ms"),
-    Case("classic", "classic protocol, 128 in flight", ("raftmq", "rocketmq-shipped"), "send", {"protocol": "remoting", "in-flight": 128}),
-    Case("grpc-send", "gRPC, one message per call", ("raftmq", "previous"), "send", {"protocol": "grpc", "in-flight": 128}),
-    Case("grpc-ack", "gRPC, one ack per call", ("raftmq", "previous"), "drain", {"protocol": "grpc", "in-flight": 512, "messages": 40_000}),
-    Case("drain", "one consumer drains and acks 40,000", ("raftmq", "nats"), "drain", {"messages": 40_000}),
+    Case("open-loop", "open loop at 2,000 messages/s", ("raftmq", *SENDING_PEERS), "send", {"rate": 2000}, "p99_ms"),
+    Case("classic", "classic protocol, 128 in flight", (*BOTH_MODES, "rocketmq-shipped"), "send", {"protocol": "remoting", "in-flight": 128}),
+    Case("grpc-send", "gRPC, one message per call", (*BOTH_MODES, "previous"), "send", {"protocol": "grpc", "in-flight": 128}),
+    Case("grpc-ack", "gRPC, one ack per call", (*BOTH_MODES, "previous"), "drain", {"protocol": "grpc", "in-flight": 512, "messages": 40_000}),
+    Case("drain", "one consumer drains and acks 40,000", (*BOTH_MODES, "nats"), "drain", {"messages": 40_000}),
     Case("end-to-end", "end to end at 500 messages/s", ("raftmq", "nats"), "end-to-end", {"rate": 500}, "p50_ms"),
-    Case("send-16k", "16 KiB, 128 in flight", SENDERS, "send", {"in-flight": 128, "size": 16_384}),
+    Case("send-16k", "16 KiB, 128 in flight", (*BOTH_MODES, *SENDING_PEERS), "send", {"in-flight": 128, "size": 16_384}),
     Case("idle", "idle", ("raftmq", "nats"), "idle", metric="broker_cpu_percent"),
     *(case for pair in GROWTH for case in pair),
 ]
@@ -98,4 +103,6 @@ TARGETS = [
     Target("1,024 in flight", "send-1024", "broker_rss_mb", "max", 130),
     versus("idle", "max", 0.5),
     *(Target(large.title, large.name, large.metric, "max", GROWTH_LIMIT, ((usual.name, "raftmq"),)) for usual, large in GROWTH),
+    *(Target(f"secure: {case.title}", case.name, "rate", "min", SECURE_LIMIT, ((case.name, "raftmq"),), "raftmq-secure")
+      for case in CASES if "raftmq-secure" in case.systems),
 ]

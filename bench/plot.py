@@ -2,7 +2,7 @@
 
 from html import escape
 
-from cases import CASES, GROWTH, SYSTEMS
+from cases import BOTH_MODES, CASES, GROWTH, SYSTEMS
 from report import METRICS, Sample, Spread, by_round, number, spread
 
 COLUMNS, PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, MARGIN = 2, 470, 150, 240, 20, 16
@@ -15,7 +15,7 @@ Bar = tuple[str, str, Spread]
 def panels(samples: list[Sample]) -> list[tuple[str, str, list[Bar]]]:
     """Return the title, metric and bars of each chart."""
     def bars(metric: str, rows: list[tuple[str, str, str]]) -> list[Bar]:
-        return [(label, OURS if system == "raftmq" else THEIRS, value) for label, case, system in rows
+        return [(label, OURS if system in BOTH_MODES else THEIRS, value) for label, case, system in rows
                 if (value := spread(by_round(samples, case, system, metric).values()))]
 
     charts = [(case.title, case.metric, [(SYSTEMS[system], case.name, system) for system in case.systems]) for case in CASES if not case.growth]

@@ -52,10 +52,10 @@ class Interrupts:
 INTERRUPTS = Interrupts()
 
 
-def run(*command: str | Path, check: bool = True) -> str:
+def run(*command: str | Path, check: bool = True, env: dict[str, str] | None = None) -> str:
     with INTERRUPTS.deferred():
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=START_TIMEOUT_S,
-                              check=False, start_new_session=True)
+                              check=False, env=os.environ | (env or {}), start_new_session=True)
     if check and done.returncode != 0:
         raise BenchError(f"{' '.join(map(str, command))} exited with {done.returncode}: {done.stderr.strip()}")
     return done.stdout

@@ -69,16 +69,16 @@ def by_round(samples: list[Sample], case: str, system: str, metric: str) -> dict
 
 def judge(samples: list[Sample], target: Target) -> Verdict:
     """Compare with the reference that has the best median, round by round, so that drift of the machine cancels."""
-    ours = by_round(samples, target.case, "raftmq", target.metric)
+    ours = by_round(samples, target.case, target.system, target.metric)
     references = {key: rounds for key in target.references if (rounds := by_round(samples, *key, target.metric))}
     name, theirs = None, {}
     if references:
         best = max if target.bound == "min" else min
         case, system = best(references, key=lambda key: median(references[key].values()))
-        name, theirs = BY_NAME[case].title if system == "raftmq" else SYSTEMS[system], references[case, system]
+        name, theirs = BY_NAME[case].title if system == target.system else SYSTEMS[system], references[case, system]
     value, ratio = spread(ours.values()), spread(ours[i] / theirs[i] for i in ours if theirs.get(i))
     judged = ratio if target.references else value
-    errors = sum(sample["errors"] for sample in select(samples, target.case, "raftmq"))
+    errors = sum(sample["errors"] for sample in select(samples, target.case, target.system))
     if errors:
         result = f"missed: {errors:,} errors"
     elif judged is None:
@@ -110,7 +110,7 @@ def target_table(samples: list[Sample]) -> str:
         reference = verdict.reference and f"{verdict.reference}: {verdict.reference_value}"
         return [target.title, METRICS[target.metric], verdict.value, reference, verdict.ratio, limit, verdict.result]
 
-    rows = [row(verdict) for verdict in verdicts(samples) if select(samples, verdict.target.case, "raftmq")]
+    rows = [row(verdict) for verdict in verdicts(samples) if select(samples, verdict.target.case, verdict.target.system)]
     return table(["Case", "Figure", "RaftMQ", "Reference", "Ratio", "Target", "Result"], rows)
 
 

@@ -22,7 +22,7 @@ import network
 import plot
 import report
 import systems
-from cases import BY_NAME, CASES, SYSTEMS, Case
+from cases import BOTH_MODES, BY_NAME, CASES, SYSTEMS, Case
 from measure import measure, warm_up
 from processes import INTERRUPTS, BenchError, run
 from report import Sample
@@ -86,8 +86,9 @@ def prepare(arguments: argparse.Namespace) -> dict[str, Path]:
     needed = dict.fromkeys(system for system, _ in plan(arguments, 1))
     if not needed:
         raise BenchError("none of the selected cases runs on the selected systems")
-    given = {"raftmq": arguments.bin, "previous": arguments.previous_bin, "bare": arguments.mqbench.parent}
-    servers = [given[system] / name for system in ("raftmq", "previous") if system in needed and given[system] for name in ("mqbroker", "mqnamesrv", "mqadmin")]
+    given = {"raftmq": arguments.bin, "raftmq-secure": arguments.bin, "previous": arguments.previous_bin, "bare": arguments.mqbench.parent}
+    ours = [given[system] for system in (*BOTH_MODES, "previous") if system in needed and given[system]]
+    servers = [directory / name for directory in ours for name in ("mqbroker", "mqnamesrv", "mqadmin")]
     for program in (arguments.mqbench, *servers):
         if not os.access(program, os.X_OK):
             raise BenchError(f"{program} is missing; `make bench` builds it")

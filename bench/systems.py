@@ -1,7 +1,10 @@
 """Starts a three-node cluster of each system, and the driver that loads it."""
 
 import json
+import secrets
+import shlex
 import subprocess
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -13,6 +16,8 @@ from processes import BenchError, Child, Command, free_ports, run, wait_until
 ROOT = Path(__file__).resolve().parents[1]
 HOST = "127.0.0.1"
 NODES = (0, 1, 2)
+# Every node has a change of users or rules within this time.
+ACL_PROPAGATION_S = 5
 
 
 @dataclass
@@ -44,8 +49,8 @@ class Site:
     def start(self, name: str, command: Command, env: dict[str, str] | None = None) -> Child:
         return Child(self.stack, command, self.directory / f"{name}.log", env=env)
 
-    def driver(self, program: Path) -> Callable[[ExitStack, list[str]], Child]:
-        return lambda stack, arguments: Child(stack, [program, *arguments], self.directory / "driver.log", driver=True)
+    def driver(self, program: Path, env: dict[str, str] | None = None) -> Callable[[ExitStack, list[str]], Child]:
+        return lambda stack, arguments: Child(stack, [program, *arguments], self.directory / "driver.log", driver=True, env=env)
 
     def properties(self, name: str, settings: dict[str, object]) -> Path:
         path = self.directory / f"{name}.properties"
@@ -61,28 +66,42 @@ def install(system: str) -> Path:
     return Path(done.stdout.strip())
 
 
-def raftmq(site: Site) -> Cluster:
+def create_user(site: Site, mqadmin: Command, admin: dict[str, str]) -> dict[str, str]:
+    """Create an ordinary user who may use only mqbench's topics and groups, and return mqbench's environment for it."""
+    user, secret, file = "bench", secrets.token_hex(16), site.directory / "bench.secret"
+    file.touch(mode=0o600)
+    file.write_text(secret)
+    run(*mqadmin, "createUser", "-u", user, "--password-file", file, env=admin)
+    run(*mqadmin, "createAcl", "-s", f"User:{user}", "-r", "Topic:bench-*,Group:bench-*", "-a", "Pub,Sub,Create,Update", "-d", "Allow", env=admin)
+    time.sleep(ACL_PROPAGATION_S)
+    return {"MQBENCH_ACCESS_KEY": user, "MQBENCH_SECRET_KEY": secret, "MQBENCH_TLS_CA": admin["MQADMIN_TLS_CA"]}
+
+
+def raftmq(site: Site, *, secure: bool = False) -> Cluster:
     def script(*arguments: str | Path, check: bool = True) -> str:
         return run("bash", ROOT / "deploy" / "cluster.sh", *arguments, "--dir", site.directory / "cluster", check=check)
 
     site.stack.callback(script, "down", check=False)
     site.stack.callback(script, "kill", "all", check=False)
-    script("up", "--bin", site.installed, "--port-base", "auto", "--groups", str(site.broker_groups))
+    script("up", "--bin", site.installed, "--port-base", "auto", "--groups", str(site.broker_groups), *(["--secure"] if secure else []))
     name_servers = dict(line.split("=", 1) for line in script("endpoints").splitlines())["NAMES"]
+    mqadmin = (site.installed / "mqadmin", "--namesrv", name_servers)
+    exports = shlex.split((site.directory / "cluster" / "security" / "admin.env").read_text(), comments=True) if secure else []
+    admin = dict(word.split("=", 1) for word in exports if word != "export")
+    driver = site.driver(site.mqbench, create_user(site, mqadmin, admin) if secure else None)
 
     def leaders_are_spread() -> bool:
         """Do at once what the brokers would do by themselves in the middle of a measurement."""
-        mqadmin = (site.installed / "mqadmin", "--namesrv", name_servers)
-        groups = json.loads(run(*mqadmin, "status", "--json", check=False) or "{}").get("broker_groups", [])
+        groups = json.loads(run(*mqadmin, "status", "--json", check=False, env=admin) or "{}").get("broker_groups", [])
         if len({group["leader"] for group in groups} - {None}) == site.broker_groups:
             return True
         for number, group in enumerate(groups, 1):
-            run(*mqadmin, "transfer", "--broker-group", group["name"], "--to", f"b{number}", check=False)
+            run(*mqadmin, "transfer", "--broker-group", group["name"], "--to", f"b{number}", check=False, env=admin)
         return False
 
     wait_until("a leader of each broker group on its own node", leaders_are_spread)
     pids = {node["node"]: node["pid"] for node in json.loads(script("status", "--json", check=False))["nodes"]}
-    return Cluster([pids[f"b{i + 1}"] for i in NODES], site.driver(site.mqbench), {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES])
+    return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES])
 
 
 def bare(site: Site) -> Cluster:
@@ -188,6 +207,7 @@ def rocketmq(site: Site, durability: dict[str, object]) -> Cluster:
 
 START: dict[str, Callable[[Site], Cluster]] = {
     "raftmq": raftmq,
+    "raftmq-secure": lambda site: raftmq(site, secure=True),
     "previous": raftmq,
     "bare": bare,
     "nats": nats,

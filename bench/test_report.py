@@ -59,6 +59,15 @@ class Verdicts(unittest.TestCase):
         self.assertEqual((verdict.value, verdict.ratio, verdict.result), (Spread(200, 200, 200), Spread(2, 2, 2), "missed"))
         self.assertIn("| 1,000 topics | server CPU µs/message | 200 | 100 topics: 100 | 2.00 | ≤ 1.5 × | missed |", report.target_table(samples))
 
+    def test_the_secure_cluster_is_judged_by_its_own_rate_and_errors(self) -> None:
+        target = next(target for target in TARGETS if (target.case, target.system) == ("classic", "raftmq-secure"))
+        plaintext = rounds("classic", "raftmq", [100, 200, 400])
+        self.assertNotIn("secure", report.target_table(plaintext))
+        table = report.target_table(plaintext + rounds("classic", "raftmq-secure", [90, 160, 200]))
+        self.assertIn("| 160 (90.0–200) | RaftMQ: 200 (100–400) | 0.80 (0.50–0.90) | ≥ 0.8 × | met |", table)
+        self.assertEqual(judge(plaintext + rounds("classic", "raftmq-secure", [79]), target).result, "missed")
+        self.assertEqual(judge(plaintext + rounds("classic", "raftmq-secure", [99], errors=1), target).result, "missed: 1 errors")
+
     def test_a_peer_without_messages_gives_no_ratio(self) -> None:
         samples = rounds("send-16", "raftmq", [1]) + peers([0], [0], [0])
         self.assertEqual(judge(samples, TWICE_THE_BEST).result, "not measured")

@@ -8,12 +8,13 @@ use bytes::Bytes;
 use mq_bench::deliveries::{self, Deliveries};
 use mq_bench::load::{self, Sender};
 use mq_bench::meter::Report;
+use mq_client::raw::Channel;
 use mq_protocol::headers;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::v2::receive_message_response::Content;
 use mq_protocol::v2::{self, Code, MessageType};
 use tonic::metadata::MetadataValue;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::Options;
 use crate::resources::{self, QUEUES};
@@ -85,9 +86,11 @@ impl Leader {
         let leader =
             group.members.iter().find(|member| member.node_id == group.leader_id).context("no leader")?;
         let endpoint = Endpoint::from_shared(format!("http://{}", leader.client_address))?;
-        let mut channels = Vec::new();
+        let (connector, mut channels) = (options.security.connector()?, Vec::new());
         for _ in 0..options.connections {
-            channels.push(MessagingServiceClient::new(endpoint.connect().await?));
+            channels.push(MessagingServiceClient::new(
+                connector.connect_endpoint(endpoint.clone()).await.map_err(anyhow::Error::msg)?,
+            ));
         }
         let topic = resource(resources::name(options, 0));
         Ok(Self { channels, broker_group: group.name, topic, run_id: resources::run_id() })

@@ -9,6 +9,7 @@ mod grpc;
 mod native;
 mod remoting;
 mod resources;
+mod security;
 
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -97,6 +98,8 @@ struct Options {
     /// Messages to store before a drain [default: --messages]
     #[arg(long, value_parser = value_parser!(u64).range(1..=100_000_000))]
     backlog: Option<u64>,
+    #[command(flatten)]
+    security: security::Security,
 }
 
 fn time(text: &str) -> Result<Duration> {
@@ -133,6 +136,10 @@ impl Options {
         let (stored, wanted) = self.drain_counts();
         ensure!(!self.duration.is_zero(), "--duration must be above 0");
         ensure!(self.connections == 1 || !native, "--connections does not apply to the native protocol");
+        ensure!(
+            self.security.is_off() || self.protocol != Protocol::Bare,
+            "--tls-ca and --access-key do not apply to the bare log"
+        );
         ensure!(self.topics == 1 || native && send, "--topics applies only to a native send");
         ensure!(
             drain || self.groups == 1 && self.backlog.is_none(),

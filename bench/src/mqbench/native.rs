@@ -80,7 +80,7 @@ pub(crate) async fn end_to_end(options: &Options) -> Result<Report> {
 
 /// Starts one consumer with its own connections, as in a separate application.
 fn consume(options: &Options, group: u32, deliveries: Arc<Deliveries>) -> Result<()> {
-    let client = Client::builder().name_servers(&options.address).build()?;
+    let client = options.security.client(&options.address)?;
     let consumer = client.stream_consumer(resources::name(options, group));
     let messages = consumer.subscribe(resources::name(options, 0), FilterExpression::all()).messages()?;
     tokio::spawn(async move {

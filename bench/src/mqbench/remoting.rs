@@ -7,10 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::{Bytes, BytesMut};
 use mq_bench::load::Sender;
 use mq_bench::meter::Report;
-use mq_remoting::{Client, Frame, codec, request, response};
+use mq_client::raw::Connector;
+use mq_protocol::signature::SigningKey;
+use mq_remoting::{Frame, codec, request, response};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Options;
@@ -20,32 +21,55 @@ const QUEUED_MAX: usize = 1024;
 
 type Request = (Frame, oneshot::Sender<Frame>);
 
+/// The access key and the signing key, if requests are signed.
+type Signer = Option<(String, SigningKey)>;
+
+struct Connection {
+    requests: mpsc::Sender<Request>,
+    signer: Signer,
+}
+
 struct Producer {
-    connections: Vec<mpsc::Sender<Request>>,
+    connections: Vec<Connection>,
     topic: String,
     run_id: u64,
 }
 
 pub(crate) async fn send(options: &Options) -> Result<Report> {
+    let (connector, signer) = (options.security.connector()?, options.security.signer()?);
     // A new RocketMQ master rejects sends until enough replicas are in sync.
     let producer = eventually(async || {
-        let producer = Producer::connect(options).await?;
+        let producer = Producer::connect(options, &connector, &signer).await?;
         producer.send(u64::MAX, options.bodies(false).get(0)).await?;
         Ok(producer)
     });
     options.measure(producer.await?).await
 }
 
-fn check(frame: Frame) -> Result<Frame> {
-    ensure!(frame.code == response::SUCCESS, "response {}: {}", frame.code, frame.remark);
-    Ok(frame)
+impl Connection {
+    async fn open(address: &str, connector: &Connector, signer: &Signer) -> Result<Self> {
+        let (requests, queued) = mpsc::channel(QUEUED_MAX);
+        tokio::spawn(exchange(connector.stream(address).await?, queued));
+        Ok(Self { requests, signer: signer.clone() })
+    }
+
+    /// Returns the response if it is a success.
+    async fn call(&self, mut request: Frame) -> Result<Frame> {
+        if let Some((access_key, key)) = &self.signer {
+            key.sign_fields(access_key, &mut request.fields, &request.body);
+        }
+        let (respond, response) = oneshot::channel();
+        self.requests.send((request, respond)).await.ok();
+        let frame = response.await.context("the connection is closed")?;
+        ensure!(frame.code == response::SUCCESS, "response {}: {}", frame.code, frame.remark);
+        Ok(frame)
+    }
 }
 
 /// Returns the address of broker 0 in the first broker group.
-async fn find_master(name_server: &str) -> Result<String> {
-    let mut client = Client::connect(name_server).await?;
-    let response = client.call(Frame::request(request::GET_BROKER_CLUSTER_INFO));
-    let text = String::from_utf8(check(response.await?)?.body.into())?;
+async fn find_master(name_server: Connection) -> Result<String> {
+    let response = name_server.call(Frame::request(request::GET_BROKER_CLUSTER_INFO));
+    let text = String::from_utf8(response.await?.body.into())?;
     // RocketMQ does not quote numeric keys, so this is not JSON.
     let members = text.split_once("\"brokerAddrs\":{").and_then(|(_, rest)| rest.split('}').next());
     let members = members.context("no broker is registered")?.replace('"', "");
@@ -53,8 +77,10 @@ async fn find_master(name_server: &str) -> Result<String> {
 }
 
 impl Producer {
-    async fn connect(options: &Options) -> Result<Self> {
-        let (master, topic) = (find_master(&options.address[0]).await?, resources::name(options, 0));
+    async fn connect(options: &Options, connector: &Connector, signer: &Signer) -> Result<Self> {
+        let open = async |address: &str| Connection::open(address, connector, signer).await;
+        let (master, topic) =
+            (find_master(open(&options.address[0]).await?).await?, resources::name(options, 0));
         let create = Frame::request(request::UPDATE_AND_CREATE_TOPIC)
             .with("topic", &topic)
             .with("defaultTopic", "TBW102")
@@ -63,14 +89,10 @@ impl Producer {
             .with("perm", 6)
             .with("topicFilterType", "SINGLE_TAG")
             .with("order", false);
-        check(Client::connect(&master).await?.call(create).await?).context("cannot create the topic")?;
+        open(&master).await?.call(create).await.context("cannot create the topic")?;
         let mut connections = Vec::new();
         for _ in 0..options.connections {
-            let stream = TcpStream::connect(&master).await?;
-            stream.set_nodelay(true)?;
-            let (connection, requests) = mpsc::channel(QUEUED_MAX);
-            tokio::spawn(exchange(stream, requests));
-            connections.push(connection);
+            connections.push(open(&master).await?);
         }
         Ok(Self { connections, topic, run_id: resources::run_id() })
     }
@@ -92,14 +114,12 @@ impl Sender for Producer {
             .with("k", false)
             .with("m", false)
             .with_body(body);
-        let (respond, response) = oneshot::channel();
-        self.connections[number as usize % self.connections.len()].send((frame, respond)).await.ok();
-        check(response.await.context("the connection to the broker is closed")?).map(drop)
+        self.connections[number as usize % self.connections.len()].call(frame).await.map(drop)
     }
 }
 
-async fn exchange(mut stream: TcpStream, mut requests: mpsc::Receiver<Request>) -> Result<()> {
-    let (mut input, mut output) = stream.split();
+async fn exchange(stream: impl AsyncRead + AsyncWrite, mut requests: mpsc::Receiver<Request>) -> Result<()> {
+    let (mut input, mut output) = tokio::io::split(stream);
     let waiting = Mutex::new(HashMap::new());
     let write = async {
         let (mut opaque, mut batch, mut bytes) = (0i32, Vec::new(), Vec::new());
@@ -111,6 +131,7 @@ async fn exchange(mut stream: TcpStream, mut requests: mpsc::Receiver<Request>) 
                 waiting.lock().insert(opaque, respond);
             }
             output.write_all(&bytes).await?;
+            output.flush().await?;
         }
         Ok(())
     };

@@ -40,7 +40,7 @@ pub(crate) async fn eventually<T>(attempt: impl AsyncFn() -> Result<T>) -> Resul
 
 /// Creates the topics and `groups` consumer groups in every broker group, and waits for the routes.
 pub(crate) async fn create(options: &Options, message_type: MessageType, groups: u32) -> Result<Client> {
-    let client = Client::builder().name_servers(&options.address).build()?;
+    let client = options.security.client(&options.address)?;
     let admin = &client.admin();
     let broker_groups = admin.broker_groups().await?;
     for broker_group in &broker_groups {
