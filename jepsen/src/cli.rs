@@ -89,6 +89,9 @@ pub(crate) struct LayoutArgs {
     /// Use two brokers and a witness on the third name server, instead of three brokers
     #[arg(long)]
     pub(crate) pair: bool,
+    /// Require TLS and credentials on every port; any denied request is a finding
+    #[arg(long)]
+    pub(crate) secure: bool,
 }
 
 #[derive(Args)]
@@ -252,6 +255,9 @@ pub(crate) struct Script {
     pub(crate) at: ClusterArgs,
     /// Script name (see `mqjepsen list scripts`)
     pub(crate) name: String,
+    /// Require TLS and credentials on every port; any denied request is a finding
+    #[arg(long)]
+    pub(crate) secure: bool,
     /// Random seed [default: random]
     #[arg(long)]
     pub(crate) seed: Option<u64>,
@@ -356,11 +362,18 @@ impl LayoutArgs {
     /// Formats the options that differ from their defaults, for the command that reproduces a run.
     pub(crate) fn command_options(&self) -> String {
         let groups = if self.groups > 1 { format!(" --groups {}", self.groups) } else { String::new() };
-        groups + if self.host_names { " --host-names" } else { "" } + if self.pair { " --pair" } else { "" }
+        let flags = [(self.host_names, " --host-names"), (self.pair, " --pair"), (self.secure, " --secure")];
+        flags.into_iter().filter(|(given, _)| *given).fold(groups, |text, (_, flag)| text + flag)
     }
 
     pub(crate) fn apply(&self, options: Options) -> Options {
-        Options { groups: self.groups, host_names: self.host_names, pair: self.pair, ..options }
+        Options {
+            groups: self.groups,
+            host_names: self.host_names,
+            pair: self.pair,
+            secure: self.secure,
+            ..options
+        }
     }
 }
 
@@ -384,6 +397,7 @@ impl ClusterArgs {
             host_names: false,
             pair: false,
             clocks: false,
+            secure: false,
         }
     }
 }

@@ -83,11 +83,15 @@ struct Round {
     receive: Option<Duration>,
 }
 
-/// Runs all rounds, printing a line for each. Returns exit code 1 if a limit is exceeded.
+/// Runs all rounds, printing a line for each. Returns exit code 1 if a limit is exceeded or a request was denied.
 pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let cluster = Cluster::up(&settings.cluster).await?;
     let measured = measure(&settings, &cluster).await;
-    cluster.down(measured.is_ok()).await?;
+    let denials = cluster.denials()?;
+    cluster.down(measured.is_ok() && denials.is_empty()).await?;
+    for (node, line) in &denials {
+        println!("finding  denied: {node} logged: {line}");
+    }
     let rounds = measured?;
     let mut gaps: Vec<Duration> = rounds.iter().map(|round| round.gap).collect();
     gaps.sort_unstable();
@@ -112,7 +116,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let above = |limit: Option<Duration>, value: Option<Duration>| {
         limit.zip(value).is_some_and(|(limit, value)| value > limit)
     };
-    let failed = above(settings.median_max, Some(median))
+    let failed = !denials.is_empty()
+        || above(settings.median_max, Some(median))
         || above(settings.longest_max, Some(*last))
         || above(settings.receive_max, receive);
     Ok(ExitCode::from(u8::from(failed)))
@@ -128,7 +133,7 @@ async fn measure(settings: &Settings, cluster: &Cluster) -> anyhow::Result<Vec<R
     observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     setup::topic_and_groups(cluster, TOPIC, QUEUES, &[CONSUMER_GROUP]).await?;
     observer.wait_until_routed(TOPIC, &cluster.clients, HEALTHY_TIMEOUT).await?;
-    let client = Client::builder()
+    let client = (cluster.connectors.user.client_builder())
         .name_servers(cluster.names.iter().map(|(_, address)| address.clone()))
         .brokers(cluster.clients.iter().map(|(_, address)| address.clone()))
         .build()?;

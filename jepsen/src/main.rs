@@ -218,8 +218,11 @@ fn script_settings(script: Script) -> Result<script::Settings, String> {
     let out = std::path::absolute(&out).map_err(|error| format!("{}: {error}", out.display()))?;
     let mut cluster = script.at.options(PathBuf::from(sandbox::RUN).join("cluster"), sandbox_settings());
     cluster.sandbox = true;
+    cluster.secure = script.secure;
     cluster.timers.get_or_insert_with(|| "test".into());
-    let command = format!("mqjepsen script {} --seed {seed}{}", script.name, script.at.timers_option());
+    let secure = if script.secure { " --secure" } else { "" };
+    let command =
+        format!("mqjepsen script {} --seed {seed}{secure}{}", script.name, script.at.timers_option());
     Ok(script::Settings { name: script.name, text, cluster, out, seed, command, keep_data: script.keep_data })
 }
 

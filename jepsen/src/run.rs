@@ -82,6 +82,7 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
 
     let result = phases.run(driver).await;
     let Context { settings, cluster, recorder, .. } = context;
+    let result = cluster.record_denials(&recorder).and(result);
     let history = recorder.finish(match &result {
         Ok(()) => "complete",
         Err(_) => "failed",

@@ -10,9 +10,9 @@ use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::placement_admin_client::PlacementAdminClient;
 use mq_protocol::cluster::{AdminResult, PlaceTopicRequest, PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::v2;
-use tonic::transport::Endpoint;
 
 use crate::cluster::Cluster;
+use crate::rpc::Connector;
 
 /// The first broker group, and the only one of the demo and the scripts.
 pub const BROKER_GROUP: &str = "broker-a";
@@ -47,10 +47,10 @@ pub async fn typed_topic_and_groups(
         };
         let placement = (queues.1 == v2::MessageType::Fifo).then_some(cluster.broker_groups.as_slice());
         for (attempt, (_, address)) in (1..).zip(cluster.brokers.iter().cycle()) {
-            match put(address, &request, placement, groups).await {
+            match put(&cluster.connectors.admin, address, &request, placement, groups).await {
                 Ok(()) => break,
                 Err(error) if attempt == ATTEMPTS => {
-                    bail!("cannot create topic {topic} in {broker_group}: {error:#}")
+                    bail!("cannot create topic {topic} in {broker_group} through {address}: {error:#}")
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(250)).await,
             }
@@ -61,15 +61,13 @@ pub async fn typed_topic_and_groups(
 
 /// Creates a topic and consumer groups in one broker group. Only a FIFO topic has a `placement`.
 async fn put(
+    admin: &Connector,
     address: &str,
     topic: &PutTopicRequest,
     placement: Option<&[String]>,
     groups: &[&str],
 ) -> anyhow::Result<()> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(Duration::from_millis(500))
-        .timeout(Duration::from_secs(5));
-    let channel = endpoint.connect().await.context(address.to_owned())?;
+    let channel = admin.connect_lazy(address, Some(Duration::from_secs(5)))?;
     let mut client = BrokerAdminClient::new(channel.clone());
     let request = PlaceTopicRequest {
         topic: Some(topic.clone()),

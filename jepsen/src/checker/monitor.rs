@@ -8,6 +8,7 @@
 //! | `divergence` | all members have equal digests after faults are healed |
 //! | `recovery` | after faults are healed, the cluster becomes healthy and routes name every leader in time |
 //! | `crash` | no process exits unless it was killed |
+//! | `denied` | no node of a secure cluster logs a denial |
 
 use std::collections::BTreeMap;
 
@@ -59,6 +60,10 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
             Payload::Fault(fault) if fault.step == "crash" => {
                 let text = format!("{} exited unexpectedly: {}", fault.node, fault.detail);
                 anomalies.push(Anomaly::new("crash", text, [record.i]));
+            }
+            Payload::Fault(fault) if fault.step == "denied" => {
+                let text = format!("{} logged: {}", fault.node, fault.detail);
+                anomalies.push(Anomaly::new("denied", text, [record.i]));
             }
             _ => {}
         }
@@ -121,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn different_digests_failed_recovery_and_crashes_are_found() {
+    fn different_digests_failed_recovery_crashes_and_denials_are_found() {
         let digest = |difference: &str| {
             let (group, difference) = ("broker-a".into(), difference.into());
             Payload::Digest(Digest { group, index: 9, members: 3, difference })
@@ -138,6 +143,7 @@ mod tests {
             took_effect: None,
             detail: "pid 7".into(),
         };
-        assert_eq!(found([Payload::Fault(fault)]), ["crash"]);
+        assert_eq!(found([Payload::Fault(fault.clone())]), ["crash"]);
+        assert_eq!(found([Payload::Fault(Fault { step: "denied".into(), ..fault })]), ["denied"]);
     }
 }

@@ -1,4 +1,5 @@
-//! Checks that every response has a documented status code (`unexpected-response`).
+//! Checks that every response has a documented status code (`unexpected-response`), and that no request of a run is
+//! denied (`denied`).
 
 use super::Anomaly;
 use crate::history::Operation;
@@ -8,10 +9,11 @@ pub fn check(operations: &[Operation]) -> Vec<Anomaly> {
     operations
         .iter()
         .filter_map(|op| op.cause.as_ref().map(|cause| (op, cause)))
-        .filter(|(_, cause)| cause.code.parse::<i32>().is_ok_and(|code| !documented(code)))
+        .filter(|(_, cause)| cause.is_denial() || cause.code.parse().is_ok_and(|code| !documented(code)))
         .map(|(op, cause)| {
+            let name = if cause.is_denial() { "denied" } else { "unexpected-response" };
             let text = format!("{} returned {} {}", op.values.function(), cause.code, cause.msg);
-            Anomaly::new("unexpected-response", text, [op.invoked])
+            Anomaly::new(name, text, [op.invoked])
         })
         .collect()
 }

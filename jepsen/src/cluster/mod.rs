@@ -1,9 +1,11 @@
 //! Controls a local cluster started by `deploy/cluster.sh`. In a sandbox, nodes have their own networks and
 //! disks.
 
+mod audit;
 pub mod machines;
 pub mod observer;
 pub mod process;
+mod security;
 pub mod wall_clock;
 
 use std::collections::BTreeMap;
@@ -15,11 +17,14 @@ use anyhow::{Context, bail, ensure};
 use rand_chacha::ChaCha8Rng;
 use tokio::process::Command;
 
+use crate::rpc::Connectors;
 use crate::sys::switch::{self, NETWORK};
+use audit::Audit;
 pub use machines::{Machines, PowerCut};
 pub use observer::{NodeView, Observer};
 pub use process::NodeProcess;
 pub use rustix::process::Signal;
+use security::AdminEnvironment;
 
 /// Options for starting a cluster.
 #[derive(Debug, Clone)]
@@ -48,6 +53,8 @@ pub struct Options {
     pub pair: bool,
     /// Whether each node has a wall clock of its own, in a sandbox.
     pub clocks: bool,
+    /// Whether all ports require TLS and credentials.
+    pub secure: bool,
 }
 
 impl Options {
@@ -83,6 +90,10 @@ pub struct Cluster {
     pub witness: Option<(String, String)>,
     /// Names of the broker groups, sorted.
     pub broker_groups: Vec<String>,
+    /// How to connect to the nodes.
+    pub connectors: Connectors,
+    admin_environment: AdminEnvironment,
+    audit: Audit,
     machines: Option<Machines>,
     /// Directory of the binaries.
     bin: PathBuf,
@@ -104,6 +115,7 @@ impl Cluster {
         let mut cluster = Self::from_options(options);
         let mut arguments = vec![if options.sandbox { "prepare" } else { "up" }.to_owned()];
         arguments.extend(options.pair.then(|| "--pair".to_owned()));
+        arguments.extend(options.secure.then(|| "--secure".to_owned()));
         let mut option = |name: &str, value: Option<String>| {
             arguments.extend(value.into_iter().flat_map(|value| [name.to_owned(), value]));
         };
@@ -140,6 +152,12 @@ impl Cluster {
         cluster.bin = value(&text, "BIN")?.into();
         cluster.names = nodes('n', value(&text, "NAMES")?);
         cluster.witness = cluster.names.last().filter(|_| options.pair).cloned();
+        if options.secure {
+            let dir = cluster.dir.join("security");
+            cluster.admin_environment = AdminEnvironment::read(&dir)?;
+            cluster.connectors = security::set_up(&cluster, &dir).await?;
+            cluster.audit = Audit::begin(&cluster).await?;
+        }
         Ok(cluster)
     }
 
@@ -152,6 +170,9 @@ impl Cluster {
             names: Vec::new(),
             witness: None,
             broker_groups: options.broker_groups(),
+            connectors: Connectors::default(),
+            admin_environment: AdminEnvironment::default(),
+            audit: Audit::default(),
             machines: None,
             bin: PathBuf::new(),
             stopped: false,
@@ -353,6 +374,7 @@ impl Cluster {
     pub async fn mqadmin(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let names: Vec<&str> = self.names.iter().map(|(_, address)| address.as_str()).collect();
         let mut command = Command::new(self.bin.join("mqadmin"));
+        command.envs(&self.admin_environment.0);
         command.arg("--namesrv").arg(names.join(",")).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(ADMIN_TIMEOUT, command.output())
             .await

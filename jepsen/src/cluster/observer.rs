@@ -14,10 +14,10 @@ use mq_protocol::cluster::{
     GetNameStatusRequest, GetStatusRequest, GetTopicRouteRequest, GroupStatus, ListMembersRequest,
     MarkDigestRequest, ReadDigestRequest, ReadDigestResponse,
 };
-use tonic::transport::{Channel, Endpoint};
 
 use super::Cluster;
 use crate::history::record::{Digest, Status};
+use crate::rpc::{Channel, Connector};
 
 /// Timeout of a status request.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
@@ -47,6 +47,7 @@ pub struct Observer {
     names: Vec<(String, String)>,
     witness: Option<(String, String)>,
     broker_groups: Vec<String>,
+    admin: Connector,
     channels: Mutex<BTreeMap<String, Channel>>,
 }
 
@@ -59,6 +60,7 @@ impl Observer {
             names,
             witness: cluster.witness.clone(),
             broker_groups: cluster.broker_groups.clone(),
+            admin: cluster.connectors.admin.clone(),
             channels: Mutex::new(BTreeMap::new()),
         }
     }
@@ -76,12 +78,7 @@ impl Observer {
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-            .connect_timeout(Duration::from_millis(300))
-            .timeout(RESPONSE_TIMEOUT)
-            .http2_keep_alive_interval(Duration::from_secs(2))
-            .keep_alive_timeout(Duration::from_secs(2));
-        let channel = endpoint.connect_lazy();
+        let channel = self.admin.connect_lazy(address, Some(RESPONSE_TIMEOUT))?;
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }

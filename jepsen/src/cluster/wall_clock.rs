@@ -7,7 +7,6 @@ use anyhow::Context;
 use mq_protocol::cluster::raft_control_client::RaftControlClient;
 use mq_protocol::cluster::{InviteRequest, RaftHeader};
 use mq_runtime::clock::SystemClock;
-use tonic::transport::Endpoint;
 
 use super::{Cluster, NodeView};
 
@@ -17,15 +16,16 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn offset(cluster: &Cluster, view: &NodeView) -> anyhow::Result<RangeInclusive<i64>> {
     let member = view.group.members.iter().find(|member| member.node == view.node);
     let address = &member.with_context(|| format!("{} is not a member", view.node))?.raft_address;
-    let endpoint =
-        Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(TIMEOUT).timeout(TIMEOUT);
-    let mut client = RaftControlClient::new(endpoint.connect().await.context(address.clone())?);
+    // Connecting first keeps the handshake out of the bounds.
+    let channel = cluster.connectors.node.connect_within(address, TIMEOUT).await.context(address.clone())?;
+    let mut client = RaftControlClient::new(channel);
     let before = SystemClock::wall_now_ms().cast_signed();
     // A node logs and rejects a query that names another cluster, with no other effect.
     let marker = format!("clock-probe-{before}");
     let header =
         RaftHeader { cluster: marker.clone(), group: view.group.group.clone(), ..Default::default() };
-    let response = client.invite(InviteRequest { header: Some(header), ..Default::default() }).await;
+    let request = client.invite(InviteRequest { header: Some(header), ..Default::default() });
+    let response = tokio::time::timeout(TIMEOUT, request).await;
     let after = SystemClock::wall_now_ms().cast_signed();
     let log = std::fs::read(cluster.log(&view.node))?;
     let logged = logged_at(&String::from_utf8_lossy(&log), &marker);

@@ -87,6 +87,13 @@ pub struct Cause {
     pub msg: String,
 }
 
+impl Cause {
+    /// Returns whether the request failed authentication or authorization, over gRPC or remoting.
+    pub fn is_denial(&self) -> bool {
+        matches!(self.code.as_str(), "40100" | "40300" | "grpc-16" | "grpc-7" | "16")
+    }
+}
+
 /// Function and values of a record (`f` and `v`).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "v", rename_all = "lowercase")]

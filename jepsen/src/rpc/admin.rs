@@ -11,12 +11,11 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::v2;
 use tonic::Request;
-use tonic::transport::{Channel, Endpoint};
 
 use crate::body;
 use crate::history::queues;
 use crate::history::record::{PullResult, PulledRecord, Range};
-use crate::rpc::{CONNECT_TIMEOUT, OK, REQUEST_TIMEOUT, RequestError, Target, with_timeout};
+use crate::rpc::{Channel, Connector, OK, REQUEST_TIMEOUT, RequestError, Target, with_timeout};
 use crate::workload::log::Member;
 
 /// Longer than the 4 s after which a broker's keep-alive closes a dead connection.
@@ -43,7 +42,7 @@ pub struct QueueReader {
 impl QueueReader {
     /// Creates a reader for the member at an API address.
     pub fn new(address: &str, target: &Target) -> Self {
-        Self { client: client(address), target: target.clone() }
+        Self { client: client(&target.connectors.admin, address), target: target.clone() }
     }
 
     /// Pulls up to `max` records starting at `from`; 0 means as many as fit in a response.
@@ -101,18 +100,24 @@ pub async fn await_forwarding(members: &[Member], target: &Target) {
 }
 
 /// Transfers leadership to `member` and waits until it is ready. Returns its node id.
-pub async fn lead(members: &[Member], group: &str, member: &Member, end: Instant) -> anyhow::Result<u64> {
+pub async fn lead(
+    admin: &Connector,
+    members: &[Member],
+    group: &str,
+    member: &Member,
+    end: Instant,
+) -> anyhow::Result<u64> {
     let mut problem = anyhow::anyhow!("no attempt was made");
     for attempt in 0usize.. {
         if Instant::now() > end {
             return Err(problem.context("timed out"));
         }
-        match status(&member.api, group).await {
+        match status(admin, &member.api, group).await {
             Ok(status) if status.state == "leader" && status.leader_ready => return Ok(status.node_id),
             Ok(status) => {
                 // Any live member forwards the request to the leader, so rotate through them.
                 let via = &members[attempt % members.len()].api;
-                if let Err(error) = transfer(via, group, status.node_id).await {
+                if let Err(error) = transfer(admin, via, group, status.node_id).await {
                     problem = error;
                 }
             }
@@ -123,16 +128,16 @@ pub async fn lead(members: &[Member], group: &str, member: &Member, end: Instant
     Err(problem)
 }
 
-async fn status(address: &str, group: &str) -> anyhow::Result<GroupStatus> {
-    let mut client = client(address).map_err(|_| anyhow::anyhow!("invalid address {address}"))?;
+async fn status(admin: &Connector, address: &str, group: &str) -> anyhow::Result<GroupStatus> {
+    let mut client = client(admin, address)?;
     let request = with_deadline(GetStatusRequest { group: group.to_owned() });
     let response = client.get_status(request).await.context(address.to_owned())?.into_inner();
     response.groups.into_iter().next().with_context(|| format!("{address} is not a member of {group}"))
 }
 
 /// Requests a leadership transfer through the member at `address`.
-pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result<()> {
-    let mut client = client(address).map_err(|_| anyhow::anyhow!("invalid address {address}"))?;
+pub async fn transfer(admin: &Connector, address: &str, group: &str, target: u64) -> anyhow::Result<()> {
+    let mut client = client(admin, address)?;
     let mut request = Request::new(TransferLeadershipRequest { group: group.to_owned(), target });
     request.set_timeout(2 * REQUEST_TIMEOUT);
     let response = client.transfer_leadership(request).await.context(address.to_owned())?.into_inner();
@@ -142,13 +147,8 @@ pub async fn transfer(address: &str, group: &str, target: u64) -> anyhow::Result
     Ok(())
 }
 
-pub(super) fn client(address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
-    let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(2));
-    let client = BrokerAdminClient::new(endpoint.connect_lazy());
+pub(super) fn client(admin: &Connector, address: &str) -> Result<BrokerAdminClient<Channel>, RequestError> {
+    let client = BrokerAdminClient::new(admin.connect_lazy(address, None)?);
     Ok(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
 }
 

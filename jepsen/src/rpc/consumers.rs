@@ -191,11 +191,13 @@ pub async fn reset_offset(
         to: Some(To::Offset(offset)),
         ..Default::default()
     });
-    admin::check(with_timeout(admin::client(address)?.reset_offset(request)).await?.result.as_ref())
+    let mut client = admin::client(&target.connectors.admin, address)?;
+    admin::check(with_timeout(client.reset_offset(request)).await?.result.as_ref())
 }
 
 /// Sets a consumer group's maximum attempts through the broker at an API address.
 pub async fn set_max_attempts(
+    connector: &super::Connector,
     address: &str,
     broker_group: &str,
     group: &str,
@@ -207,7 +209,9 @@ pub async fn set_max_attempts(
         max_attempts: Some(max_attempts),
         ..Default::default()
     });
-    admin::check(Some(&with_timeout(admin::client(address)?.put_subscription_group(request)).await?))
+    admin::check(Some(
+        &with_timeout(admin::client(connector, address)?.put_subscription_group(request)).await?,
+    ))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! other error is indeterminate.
 
 pub mod admin;
+mod connector;
 pub mod consumers;
 pub(crate) mod metrics;
 pub(crate) mod names;
@@ -19,12 +20,12 @@ use mq_protocol::token::ReceiptHandle;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::v2::{self, AckMessageEntry, AckMessageRequest, ReceiveMessageRequest};
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::body;
 use crate::history::queues;
 use crate::history::record::{Cause, Delivery};
+pub use connector::{Channel, Connector, Connectors};
 pub use send::{Outgoing, Receipt};
 pub use target::Target;
 
@@ -39,11 +40,13 @@ const OK: i32 = 20_000;
 const MESSAGE_NOT_FOUND: i32 = 40_401;
 
 /// A failed request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The request definitely had no effect.
+    #[error("{}: {}", .0.code, .0.msg)]
     Fail(Cause),
     /// The request may have taken effect.
+    #[error("{}: {} (outcome unknown)", .0.code, .0.msg)]
     Unknown(Cause),
 }
 
@@ -103,16 +106,6 @@ pub struct ReceiveResponse {
     pub truncated: bool,
 }
 
-/// Connects to any gRPC port. A failure means that nothing was sent.
-pub(crate) async fn connect(address: &str) -> Result<Channel, RequestError> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(RequestError::connect)?;
-    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
-    tokio::time::timeout(2 * CONNECT_TIMEOUT, endpoint.connect())
-        .await
-        .map_err(|_| RequestError::connect("connect timed out"))?
-        .map_err(|error| RequestError::connect(describe(&error)))
-}
-
 /// A connection of one client to one node.
 #[derive(Debug, Clone)]
 pub struct Session {
@@ -124,7 +117,7 @@ pub struct Session {
 impl Session {
     /// Connects. A failure means that nothing was sent.
     pub async fn connect(address: &str, client_id: &str, target: &Target) -> Result<Self, RequestError> {
-        let channel = connect(address).await?;
+        let channel = target.connectors.user.connect(address).await?;
         let client_id = client_id.parse().map_err(|_| RequestError::connect("client id is not ASCII"))?;
         Ok(Self { client: MessagingServiceClient::new(channel), client_id, target: target.clone() })
     }
@@ -277,16 +270,6 @@ fn duration(value: Duration) -> prost_types::Duration {
         seconds: i64::try_from(value.as_secs()).unwrap_or(i64::MAX),
         nanos: i32::try_from(value.subsec_nanos()).unwrap_or(0),
     }
-}
-
-fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

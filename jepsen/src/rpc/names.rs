@@ -7,10 +7,9 @@ use mq_protocol::cluster::{
     ListKvRequest, PutKvRequest, ReportRequest,
 };
 use mq_protocol::v2::Code;
-use tonic::transport::Channel;
 
 use super::admin::{check_or, with_deadline};
-use super::{RequestError, with_timeout};
+use super::{Channel, RequestError, with_timeout};
 use crate::history::meta::{Entry, KvChange, KvList, KvRead, Route, RoutedCopy};
 
 const NAMESPACE: &str = "jepsen";

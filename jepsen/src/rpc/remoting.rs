@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::consumers::PULL_POLL;
-use super::{CONNECT_TIMEOUT, REQUEST_TIMEOUT, RequestError, Target};
+use super::{Connector, REQUEST_TIMEOUT, RequestError, Target};
 use crate::body;
 use crate::cluster::Cluster;
 use crate::history::queues;
@@ -35,7 +35,7 @@ pub async fn addresses(cluster: &Cluster) -> anyhow::Result<Vec<Vec<String>>> {
         let mut addresses = Vec::new();
         for (node, _) in &cluster.clients {
             for (_, name_server) in cluster.names.iter().cycle() {
-                match published(name_server, &member_key(group, node)).await {
+                match published(&cluster.connectors.admin, name_server, &member_key(group, node)).await {
                     Ok(port) => {
                         addresses.push(port.address);
                         break;
@@ -52,15 +52,15 @@ pub async fn addresses(cluster: &Cluster) -> anyhow::Result<Vec<Vec<String>>> {
     Ok(groups)
 }
 
-async fn published(name_server: &str, key: &str) -> anyhow::Result<MemberPort> {
+async fn published(admin: &Connector, name_server: &str, key: &str) -> anyhow::Result<MemberPort> {
     let query = Frame::request(request::GET_KV_CONFIG).with("namespace", MEMBER_PORTS).with("key", key);
-    let found = connect(name_server).await?.call(query).await?;
+    let found = connect(admin, name_server).await?.call(admin.sign(query)).await?;
     anyhow::ensure!(found.code == response::SUCCESS, "{} {}", found.code, found.remark);
     Ok(serde_json::from_str(found.text("value")?)?)
 }
 
-async fn connect(address: &str) -> io::Result<Client> {
-    let mut client = tokio::time::timeout(CONNECT_TIMEOUT, Client::connect(address)).await??;
+async fn connect(connector: &Connector, address: &str) -> io::Result<Client> {
+    let mut client = Client::over(connector.stream(address).await?);
     client.timeout = REQUEST_TIMEOUT;
     Ok(client)
 }
@@ -205,7 +205,9 @@ impl RemotingConsumer {
         let mut client = match self.connection.take() {
             Some(client) => client,
             None => {
-                let mut client = connect(&self.address).await.map_err(RequestError::connect)?;
+                let mut client = connect(&self.target.connectors.user, &self.address)
+                    .await
+                    .map_err(RequestError::connect)?;
                 if self.push {
                     let registered = self.exchange(&mut client, self.heartbeat(), &[]).await;
                     registered.map_err(RequestError::into_definite)?;
@@ -227,7 +229,9 @@ impl RemotingConsumer {
         self.sequence += 1;
         let is_admin = request.code == request::INVOKE_BROKER_TO_RESET_OFFSET;
         client.timeout = if is_admin { ADMIN_TIMEOUT } else { REQUEST_TIMEOUT };
-        let request = Frame { opaque: self.sequence, ..request };
+        let connectors = &self.target.connectors;
+        let signer = if is_admin { &connectors.admin } else { &connectors.user };
+        let request = signer.sign(Frame { opaque: self.sequence, ..request });
         client.send_bytes(&codec::encode(&request).map_err(RequestError::connect)?).await.map_err(broken)?;
         if request.one_way {
             return Ok(Frame::ok());
@@ -240,7 +244,7 @@ impl RemotingConsumer {
 }
 
 /// Classifies an error response. Only a code that these requests must never get stays numeric, so that it is
-/// reported as `unexpected-response`.
+/// reported as `unexpected-response` or `denied`.
 fn classify(Frame { code, remark: msg, .. }: Frame) -> RequestError {
     let named = format!("remoting-{code}");
     match code {

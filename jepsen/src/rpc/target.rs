@@ -2,6 +2,7 @@
 
 use mq_protocol::placement;
 
+use super::Connectors;
 use crate::cluster::Cluster;
 use crate::history::queues;
 
@@ -12,12 +13,18 @@ pub struct Target {
     pub topic: String,
     /// Broker groups that serve it, in the order that [`queues`] numbers them.
     pub broker_groups: Vec<String>,
+    /// How to connect to the brokers.
+    pub connectors: Connectors,
 }
 
 impl Target {
     /// Names a topic in every broker group of `cluster`.
     pub fn new(topic: &str, cluster: &Cluster) -> Self {
-        Self { topic: topic.to_owned(), broker_groups: cluster.broker_groups.clone() }
+        Self {
+            topic: topic.to_owned(),
+            broker_groups: cluster.broker_groups.clone(),
+            connectors: cluster.connectors.clone(),
+        }
     }
 
     /// Returns the numbers of all queues, given their count per broker group.

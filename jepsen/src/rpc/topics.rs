@@ -6,10 +6,9 @@ use mq_protocol::cluster::{
     TopicInfo, reset_offset_request,
 };
 use mq_protocol::v2::Code;
-use tonic::transport::Channel;
 
 use super::admin::{check_or, parse_record, with_deadline};
-use super::{RequestError, with_timeout};
+use super::{Channel, RequestError, with_timeout};
 use crate::history::record::Cause;
 use crate::history::topics::{Action, StoredMessage, TopicContent};
 

@@ -105,7 +105,9 @@ impl Runner {
         let member = self.plan.members.iter().find(|member| member.node == node);
         let member = member.with_context(|| format!("{node} is not a member"))?;
         let end = Instant::now() + RECOVERY_TIMEOUT;
-        let led = admin::lead(&self.plan.members, setup::BROKER_GROUP, member, end).await;
+        let led =
+            admin::lead(&self.cluster.connectors.admin, &self.plan.members, setup::BROKER_GROUP, member, end)
+                .await;
         led.map(drop).map_err(|problem| {
             StepError::Violation("recovery", format!("{node} did not become leader: {problem:#}"))
         })

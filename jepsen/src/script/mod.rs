@@ -128,6 +128,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     while let Some(ended) = monitor.join_next().await {
         ended?;
     }
+    let result = cluster.record_denials(&recorder).and(result);
     let history = recorder.finish(if result.is_ok() { "complete" } else { "failed" })?;
     let report = checker::check(&history)?;
     verdict::write_report(&settings.out, &history, &report)?;

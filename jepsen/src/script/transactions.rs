@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::v2;
 
-use super::client::{Client, Outcome, QUEUES};
+use super::client::{Client, Outcome, QUEUES, Shared};
 use super::runner::{POLL_INTERVAL, Runner, StepError, StepResult};
 use crate::body;
 use crate::cluster::Cluster;
@@ -31,8 +31,8 @@ pub(super) async fn set_up(cluster: &Cluster) -> anyhow::Result<()> {
     setup::typed_topic_and_groups(cluster, TOPIC, (QUEUES, v2::MessageType::Transaction), &[]).await
 }
 
-fn target() -> Target {
-    Target { topic: TOPIC.into(), broker_groups: vec![setup::BROKER_GROUP.into()] }
+fn target(shared: &Shared) -> Target {
+    Target { topic: TOPIC.into(), ..shared.target.clone() }
 }
 
 impl Client {
@@ -41,7 +41,7 @@ impl Client {
         let mid = self.next_mid();
         let op = Payload::Hold(Hold { mid: mid.clone(), due_ms: None });
         let process = self.begin(op.clone(), node);
-        let sent = match self.session_for(node, &target()).await {
+        let sent = match self.session_for(node, &target(&self.shared)).await {
             Ok(session) => {
                 let message = Outgoing::new(&mid, body::encode(&mid, 100));
                 let message = Outgoing { visible_at: Some(VisibleAt::End), ..message };
@@ -62,7 +62,7 @@ impl Client {
     pub(super) async fn end(&mut self, node: &str, transaction: &OpenTransaction, commit: bool) -> Outcome {
         let op = Payload::End(EndTransaction { mid: transaction.mid.clone(), commit });
         let process = self.begin(op.clone(), node);
-        let session: Result<&mut Session, _> = self.session_for(node, &target()).await;
+        let session: Result<&mut Session, _> = self.session_for(node, &target(&self.shared)).await;
         let ended = match session {
             Ok(session) => session.end(&transaction.mid, &transaction.transaction_id, commit).await,
             Err(error) => Err(error),
@@ -132,7 +132,7 @@ impl Runner {
     async fn has_visible_message(&self, node: &str) -> StepResult<bool> {
         let member = self.plan.members.iter().find(|member| member.node == node);
         let member = member.ok_or_else(|| StepError::Unmet(format!("{node} is not a member")))?;
-        let mut reader = QueueReader::new(&member.api, &target());
+        let mut reader = QueueReader::new(&member.api, &target(&self.shared));
         for queue in 0..QUEUES {
             let bounds = reader.bounds(queue, false).await;
             let bounds = bounds

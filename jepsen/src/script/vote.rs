@@ -27,8 +27,14 @@ impl Runner {
             self.observer.wait_until_healthy(Duration::from_secs(30)).await?;
             let members = self.members();
             let Some(first) = members.iter().find(|member| member.node == leader) else { return Ok(false) };
-            admin::lead(&members, setup::BROKER_GROUP, first, Instant::now() + Duration::from_secs(30))
-                .await?;
+            admin::lead(
+                &self.cluster.connectors.admin,
+                &members,
+                setup::BROKER_GROUP,
+                first,
+                Instant::now() + Duration::from_secs(30),
+            )
+            .await?;
         }
         Ok(false)
     }
@@ -48,7 +54,12 @@ impl Runner {
         };
         let (via, target) =
             (address(leader).unwrap_or_default(), self.view(candidate).await.map(|view| view.group.node_id));
-        let transfer = admin::transfer(&via, setup::BROKER_GROUP, target.unwrap_or_default());
+        let transfer = admin::transfer(
+            &self.cluster.connectors.admin,
+            &via,
+            setup::BROKER_GROUP,
+            target.unwrap_or_default(),
+        );
         let watched = async {
             let campaigning = self.term_above(candidate, before).await;
             // Pause the candidate while the vote reaches its socket and the remaining links are partitioned.

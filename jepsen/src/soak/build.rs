@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 
 const PROGRAMS: [&str; 3] = ["mqbroker", "mqnamesrv", "mqadmin"];
 
-/// This program, the cluster script and the servers.
+/// This program, the cluster scripts and the servers.
 #[derive(Debug)]
 pub(super) struct Build {
     hash: String,
@@ -19,7 +19,7 @@ pub(super) struct Build {
 impl Build {
     pub(super) fn read(bin: &Path, script: &Path) -> anyhow::Result<Self> {
         let (mut hasher, mut files) = (Sha256::new(), Vec::new());
-        for path in [std::env::current_exe()?, script.to_owned()]
+        for path in [std::env::current_exe()?, script.to_owned(), script.with_file_name("security.sh")]
             .into_iter()
             .chain(PROGRAMS.map(|name| bin.join(name)))
         {

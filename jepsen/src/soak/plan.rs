@@ -23,6 +23,8 @@ pub enum Layout {
     ThreeGroups,
     /// Master and slave with a witness
     Pair,
+    /// One broker group that requires TLS and credentials
+    Secure,
 }
 
 impl Layout {
@@ -31,6 +33,7 @@ impl Layout {
             Self::OneGroup => "one-group",
             Self::ThreeGroups => "three-groups",
             Self::Pair => "pair",
+            Self::Secure => "secure",
         }
     }
 
@@ -39,6 +42,7 @@ impl Layout {
             Self::OneGroup => &[],
             Self::ThreeGroups => &["--groups", "3", "--host-names"],
             Self::Pair => &["--pair"],
+            Self::Secure => &["--secure"],
         }
     }
 }

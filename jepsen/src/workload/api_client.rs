@@ -2,13 +2,12 @@
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use tonic::transport::Channel;
 
 use super::client::WorkloadClient;
 use super::driver::Context;
 use crate::generator::ProcessNumber;
 use crate::history::record::{Kind, Payload};
-use crate::rpc::{self, RequestError};
+use crate::rpc::{Channel, Connector, RequestError};
 
 /// More than the number of clients of a workload.
 const PROCESS_STEP: u64 = 16;
@@ -35,12 +34,21 @@ pub(super) struct ApiClient {
     client: WorkloadClient,
     /// Nodes and their API addresses.
     nodes: Vec<(String, String)>,
+    connector: Connector,
     open: Option<(usize, Channel)>,
 }
 
 impl ApiClient {
-    pub(super) fn new(client: WorkloadClient, nodes: &[(String, String)]) -> Self {
-        Self { client, nodes: nodes.to_vec(), open: None }
+    /// Creates a client that acts as the administrator.
+    pub(super) fn new(context: &Context, process: u64, nodes: &[(String, String)]) -> Self {
+        let connector = context.cluster.connectors.admin.clone();
+        Self { client: context.client(process), nodes: nodes.to_vec(), connector, open: None }
+    }
+
+    /// Changes the identity of the following operations, and returns the previous one.
+    pub(super) fn replace_connector(&mut self, connector: Connector) -> Connector {
+        self.open = None;
+        std::mem::replace(&mut self.connector, connector)
     }
 
     pub(super) fn random(&mut self) -> &mut ChaCha8Rng {
@@ -63,7 +71,7 @@ impl ApiClient {
         // Connecting first makes the failure of a dead node definite.
         let channel = match open {
             Some((_, channel)) => Ok(channel),
-            None => rpc::connect(address).await,
+            None => self.connector.connect(address).await,
         };
         let result = match channel {
             Ok(channel) => request(channel.clone(), values.clone()).await.map(|done| (channel, done)),

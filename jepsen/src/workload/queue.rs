@@ -439,7 +439,10 @@ mod tests {
     fn message_groups_reach_every_broker_group() {
         for last in 'a'..='h' {
             let broker_groups: Vec<_> = ('a'..=last).map(|letter| format!("broker-{letter}")).collect();
-            let (count, target) = (broker_groups.len(), Target { topic: "t".into(), broker_groups });
+            let (count, target) = (
+                broker_groups.len(),
+                Target { topic: "t".into(), broker_groups, connectors: Default::default() },
+            );
             let queue = |index| target.queue_of_message_group(&message_group(index), 1);
             let reached: HashSet<u32> = (0..MESSAGE_GROUPS * count).map(queue).collect();
             assert_eq!(reached, HashSet::from_iter(target.queues(1)));

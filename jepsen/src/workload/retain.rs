@@ -13,7 +13,7 @@ use super::{Workload, log, scanned};
 use crate::history::record::{Ack, Kind, Payload, Receive, Role};
 use crate::history::topics::{Kept, Retention, TopicOp};
 use crate::rpc::topics::TopicCopy;
-use crate::rpc::{self, ReceivedMessage, RequestError, metrics};
+use crate::rpc::{ReceivedMessage, RequestError, metrics};
 
 const SLOW_GROUP: &str = "jepsen-retain-slow";
 /// Its backlog also keeps a full disk from deleting messages early, which it does only once all have them.
@@ -113,7 +113,9 @@ impl Driver for Retain {
 
 async fn rewind(context: &Context, copy: &TopicCopy, group: &str) -> anyhow::Result<()> {
     for (attempt, (_, address)) in (1..).zip(context.cluster.brokers.iter().cycle()) {
-        match async { copy.rewind(rpc::connect(address).await?, group).await }.await {
+        match async { copy.rewind(context.cluster.connectors.admin.connect(address).await?, group).await }
+            .await
+        {
             Ok(()) => break,
             Err(error) => ensure!(attempt < SET_UP_ATTEMPTS, "cannot reset {group}: {error:?}"),
         }
@@ -149,9 +151,10 @@ async fn observe(context: &Context) -> anyhow::Result<Vec<Kept>> {
     let mut all = Vec::new();
     for (node, address) in &context.cluster.brokers {
         let failed = |error: RequestError| anyhow!("cannot read the offsets of {node}: {error:?}");
-        let channel = rpc::connect(address).await.map_err(failed)?;
-        let text =
-            metrics::scrape(channel.clone(), address).await.with_context(|| format!("metrics of {node}"))?;
+        let channel = context.cluster.connectors.admin.connect(address).await.map_err(failed)?;
+        let text = metrics::scrape(&context.cluster.connectors.admin, address)
+            .await
+            .with_context(|| format!("metrics of {node}"))?;
         for (broker_group, copy) in copies(context).into_iter().enumerate() {
             let info = copy.info(channel.clone(), true).await.map_err(failed)?.unwrap_or_default();
             let skipped = WORKLOAD.groups.iter().map(|group| {

@@ -19,7 +19,7 @@ use crate::generator::{Pacer, pause};
 use crate::history::record::{Kind, Payload};
 use crate::history::topics::{Action, TopicChange, TopicOp, TopicRead, TopicSend};
 use crate::rpc::topics::TopicCopy;
-use crate::rpc::{Outgoing, Target};
+use crate::rpc::{Connectors, Outgoing, Target};
 
 /// Topics that change at the same time, unless there are more broker groups.
 const ADMINS_MIN: usize = 3;
@@ -77,7 +77,7 @@ struct Topics {
 
 impl Topics {
     fn reader(&self, context: &Context, process: u64, nodes: &[(String, String)]) -> Reader {
-        Reader { client: ApiClient::new(context.client(process), nodes), catalog: Arc::clone(&self.catalog) }
+        Reader { client: ApiClient::new(context, process, nodes), catalog: Arc::clone(&self.catalog) }
     }
 
     fn sender(&self, context: &Context, process: u64) -> Sender {
@@ -85,6 +85,7 @@ impl Topics {
             client: context.client(process),
             catalog: Arc::clone(&self.catalog),
             nodes: context.cluster.clients.clone(),
+            connectors: context.cluster.connectors.clone(),
             pacer: Pacer::new(context.settings.rate, SENDERS),
             prefix: format!("{}-{process}", context.run),
             counter: 0,
@@ -227,6 +228,7 @@ struct Sender {
     catalog: Arc<Mutex<Catalog>>,
     /// Nodes and their client addresses.
     nodes: Vec<(String, String)>,
+    connectors: Connectors,
     pacer: Pacer,
     prefix: String,
     counter: u64,
@@ -247,7 +249,11 @@ impl Sender {
         };
         let at = self.client.choose(self.nodes.len());
         let (node, address) = &self.nodes[at];
-        let target = Target { topic: copy.topic.clone(), broker_groups: vec![copy.broker_group.clone()] };
+        let target = Target {
+            topic: copy.topic.clone(),
+            broker_groups: vec![copy.broker_group.clone()],
+            connectors: self.connectors.clone(),
+        };
         let process = self.client.begin(op(None), node);
         let result = match self.client.session(at, address, &target).await {
             Ok(session) => session.with_target(target).send(&message).await,

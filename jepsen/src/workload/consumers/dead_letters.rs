@@ -80,7 +80,14 @@ impl Driver for DeadLetterDriver {
                         ConsumerOp::PutGroup(PutGroup { group: group.into(), max_attempts }).into()
                     };
                     let request = async |_: &mut WorkloadClient| {
-                        set_max_attempts(address, broker_group, group, max_attempts).await
+                        set_max_attempts(
+                            &context.cluster.connectors.admin,
+                            address,
+                            broker_group,
+                            group,
+                            max_attempts,
+                        )
+                        .await
                     };
                     if record(&mut self.client, node, op, request).await.is_some() {
                         break;

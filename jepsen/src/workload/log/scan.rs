@@ -51,7 +51,14 @@ async fn scan_all(
             let mut leader = None;
             if as_leader {
                 let end = Instant::now() + TRANSFER_TIMEOUT;
-                let led = lead(&plan.members, plan.target.broker_group_of(queue), member, end).await;
+                let led = lead(
+                    &plan.target.connectors.admin,
+                    &plan.members,
+                    plan.target.broker_group_of(queue),
+                    member,
+                    end,
+                )
+                .await;
                 leader = Some(
                     led.map_err(|problem| format!("{} did not become leader: {problem:#}", member.node))?,
                 );

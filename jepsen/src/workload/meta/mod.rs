@@ -35,7 +35,7 @@ struct Meta {
 }
 
 fn name_client(context: &Context, process: u64) -> ApiClient {
-    ApiClient::new(context.client(process), &context.cluster.names)
+    ApiClient::new(context, process, &context.cluster.names)
 }
 
 #[tonic::async_trait(?Send)]
@@ -72,7 +72,7 @@ impl Driver for Meta {
         context.phase("drained");
         // Reading first shows what the faults left. It also lets each node renew its connection to the leader.
         for (process, node) in (SCAN_PROCESS..).zip(context.cluster.names.chunks(1)) {
-            let mut worker = KvWorker::new(ApiClient::new(context.client(process), node), process, 0);
+            let mut worker = KvWorker::new(ApiClient::new(context, process, node), process, 0);
             worker.await_forwarding().await;
         }
         let mut worker = KvWorker::new(name_client(context, PROBE_PROCESS), PROBE_PROCESS, 0);

@@ -10,7 +10,7 @@ use crate::history::meta::{AddQueues, LateReport, MetaOp, RegisteredLeader, Regi
 use crate::history::record::Payload;
 use crate::history::topics::Action;
 use crate::rpc::topics::TopicCopy;
-use crate::rpc::{Target, names};
+use crate::rpc::{Connector, Target, names};
 use crate::workload::api_client::{Access, ApiClient};
 use crate::workload::driver::{Context, QUEUES};
 use crate::workload::workers::Worker;
@@ -25,6 +25,8 @@ const QUEUES_MAX: u32 = 1_024;
 
 pub(super) struct RouteReader {
     client: ApiClient,
+    /// Only a node may send a heartbeat.
+    node: Connector,
     topic: String,
     /// The newest registration seen of each broker group.
     newest: BTreeMap<String, BrokerGroupInfo>,
@@ -34,7 +36,8 @@ pub(super) struct RouteReader {
 
 impl RouteReader {
     pub(super) fn new(context: &Context, client: ApiClient) -> Self {
-        Self { client, topic: context.target().topic, newest: BTreeMap::new(), deposed: BTreeMap::new() }
+        let (node, topic) = (context.cluster.connectors.node.clone(), context.target().topic);
+        Self { client, node, topic, newest: BTreeMap::new(), deposed: BTreeMap::new() }
     }
 
     pub(super) async fn read_route(&mut self, local: bool) -> Option<Route> {
@@ -75,7 +78,10 @@ impl RouteReader {
             Ok(LateReport { accepted: names::heartbeat(channel, old.clone()).await?, ..report })
         };
         let op = |report| Payload::Meta(MetaOp::LateReport(report));
-        self.client.call(Access::Write, op, report, request).await.is_some()
+        let admin = self.client.replace_connector(self.node.clone());
+        let responded = self.client.call(Access::Write, op, report, request).await.is_some();
+        self.client.replace_connector(admin);
+        responded
     }
 }
 
@@ -108,7 +114,7 @@ pub(super) struct Grower {
 
 impl Grower {
     pub(super) fn new(context: &Context, process: u64) -> Self {
-        let client = ApiClient::new(context.client(process), &context.cluster.brokers);
+        let client = ApiClient::new(context, process, &context.cluster.brokers);
         let pause =
             GROW_PAUSE.max(context.settings.time_limit / CHANGES) / context.settings.cluster.groups.into();
         Self {
