@@ -63,7 +63,7 @@ fn invalid_usage_is_reported_and_changes_nothing() {
         script(&dir, args).exits(code, message);
     }
     script(&dir, "prepare").arg("--bin").arg(work).exits(3, "no mqbroker in that directory");
-    command("cp", "").arg(script_path()).arg(work).run();
+    command("cp", "").arg(script_path()).arg(script_path().with_file_name("security.sh")).arg(work).run();
     let mut copy = command(work.join("cluster.sh"), "up --dir");
     copy.arg(&dir).env_remove("CARGO_TARGET_DIR").env("HOME", work).env("XDG_CACHE_HOME", work);
     copy.exits(3, "no binaries found");

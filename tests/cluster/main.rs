@@ -15,6 +15,7 @@ mod remoting;
 mod restart;
 mod rust_consumers;
 mod scale_out;
+mod security;
 mod setup_script;
 mod upgrade;
 

@@ -1,12 +1,13 @@
 //! A cluster of real processes, managed through `deploy/cluster.sh`.
 
+use std::ffi::OsString;
 use std::ops::RangeInclusive;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use assert_cmd::Command;
-use mq_client::{Client, ClientBuilder};
+use mq_client::{Client, ClientBuilder, Credentials, Tls};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -50,6 +51,12 @@ impl ClusterBuilder {
     /// Makes every broker group a pair on b1 and b2, with its witness on n3.
     pub fn pair(mut self) -> Self {
         self.options.push("--pair".to_owned());
+        self
+    }
+
+    /// Requires TLS and credentials on every port. The cluster's `mqadmin` commands and clients act as the user `admin`.
+    pub fn secure(mut self) -> Self {
+        self.options.push("--secure".to_owned());
         self
     }
 
@@ -138,6 +145,28 @@ impl Cluster {
     /// Returns the path of one of a node's files.
     pub fn path(&self, node: &str, file: &str) -> PathBuf {
         self.dir().join(node).join(file)
+    }
+
+    /// Returns the path of a certificate or key of a secure cluster, such as `ca.pem` or `b1.key`.
+    pub fn security_file(&self, name: &str) -> PathBuf {
+        self.dir().join("security").join(name)
+    }
+
+    /// Returns the secret of the user `admin`, if the cluster is secure.
+    pub fn admin_secret(&self) -> Option<String> {
+        let text = std::fs::read_to_string(self.security_file("admin.env")).ok()?;
+        let secret = text.lines().find_map(|line| line.strip_prefix("export MQADMIN_SECRET_KEY="));
+        Some(secret.expect("no secret in admin.env").to_owned())
+    }
+
+    fn admin_environment(&self) -> Vec<(&str, OsString)> {
+        let mut variables = vec![("NAMESRV_ADDR", self.name_servers().join(",").into())];
+        if let Some(secret) = self.admin_secret() {
+            variables.push(("MQADMIN_ACCESS_KEY", "admin".into()));
+            variables.push(("MQADMIN_SECRET_KEY", secret.into()));
+            variables.push(("MQADMIN_TLS_CA", self.security_file("ca.pem").into()));
+        }
+        variables
     }
 
     /// Returns the current nodes, name servers first.
@@ -272,20 +301,23 @@ impl Cluster {
     /// Like [`Self::admin`], with the `mqadmin` in `bin`.
     pub fn admin_from(&self, bin: &Path, args: &str) -> Command {
         let mut admin = command(bin.join("mqadmin"), args);
-        admin.env("NAMESRV_ADDR", self.name_servers().join(","));
+        admin.envs(self.admin_environment());
         admin
     }
 
     /// Starts the `mqadmin` in `bin` in the background. `name` names its output files.
     pub fn spawn_admin(&self, bin: &Path, name: &str, args: &str) -> Background {
         let mut admin = std::process::Command::new(bin.join("mqadmin"));
-        admin.args(args.split_whitespace()).env("NAMESRV_ADDR", self.name_servers().join(","));
+        admin.args(args.split_whitespace()).envs(self.admin_environment());
         Background::spawn(&mut admin, &self.scratch(name))
     }
 
     /// Returns a client builder that uses the current name servers.
     pub fn client(&self) -> ClientBuilder {
-        Client::builder().name_servers(self.name_servers())
+        let builder = Client::builder().name_servers(self.name_servers());
+        let Some(secret) = self.admin_secret() else { return builder };
+        let tls = Tls::ca_file(self.security_file("ca.pem")).expect("invalid CA");
+        builder.tls(tls).credentials(Credentials::new("admin", secret).expect("invalid credentials"))
     }
 
     /// Returns the result of `mqadmin memberList` with `options`, such as `--nameServers`.

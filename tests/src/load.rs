@@ -24,6 +24,7 @@ pub struct Load {
 #[derive(Debug, Default)]
 struct State {
     sent: AtomicU64,
+    longest_send_ms: AtomicU64,
     received_any: AtomicBool,
     stop_sending: AtomicBool,
     drain: AtomicBool,
@@ -37,6 +38,8 @@ pub struct LoadReport {
     pub sent: u64,
     /// All deliveries in order of arrival, including duplicates.
     pub received: Vec<u64>,
+    /// The longest time that a send took, including its retries.
+    pub longest_send: Duration,
 }
 
 impl Load {
@@ -83,7 +86,8 @@ impl Load {
         distinct.sort_unstable();
         distinct.dedup();
         assert_exactly_once(&distinct, self.sent());
-        LoadReport { sent: self.sent(), received }
+        let longest_send = Duration::from_millis(self.state.longest_send_ms.load(SeqCst));
+        LoadReport { sent: self.sent(), received, longest_send }
     }
 }
 
@@ -102,9 +106,10 @@ async fn produce(client: ClientBuilder, topic: String, rate: u64, state: Arc<Sta
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
     while !state.stop_sending.load(SeqCst) {
         ticks.tick().await;
-        let sent = state.sent.load(SeqCst);
+        let (sent, started) = (state.sent.load(SeqCst), Instant::now());
         let sends = (sent + 1..=sent + batch).map(|n| producer.send(Message::new(&topic, n.to_string())));
         futures::future::try_join_all(sends).await.expect("a send failed");
+        state.longest_send_ms.fetch_max(started.elapsed().as_millis() as u64, SeqCst);
         state.sent.store(sent + batch, SeqCst);
     }
 }
