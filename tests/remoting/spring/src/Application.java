@@ -127,7 +127,8 @@ public class Application {
         producer.setNamesrvAddr(nameServers);
         producer.start();
         MQClientAPIImpl api = MQClientManager.getInstance().getOrCreateMQClientInstance(producer).getMQClientAPIImpl();
-        Map<String, BrokerData> groups = api.getBrokerClusterInfo(TIMEOUT_MS).getBrokerAddrTable();
+        // On a loaded machine, the JVM's first TLS handshake takes many seconds.
+        Map<String, BrokerData> groups = api.getBrokerClusterInfo(Case.PATIENCE_MS).getBrokerAddrTable();
         for (String topic : topics) {
             for (BrokerData group : groups.values()) {
                 api.createTopic(group.getBrokerAddrs().get(0L), "TBW102", new TopicConfig(topic, QUEUES_PER_GROUP, QUEUES_PER_GROUP), TIMEOUT_MS);

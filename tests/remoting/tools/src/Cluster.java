@@ -30,6 +30,8 @@ final class Cluster {
         admin.setNamesrvAddr(nameServers);
         admin.setInstanceName("cases");
         admin.start();
+        // On a loaded machine, the JVM's first TLS handshake can outlast the request timeout.
+        Case.eventually(admin::examineBrokerClusterInfo);
         name = admin.examineBrokerClusterInfo().getClusterAddrTable().keySet().iterator().next();
     }
 
