@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::error::{Cause, ConfigError};
 use crate::leader_request::status_text;
 use crate::raw::{Channel, Connector};
-use crate::tls::HANDSHAKE_FAILED;
+use crate::tls::is_handshake_failure;
 
 /// Number of addresses at which idle ones are evicted. Servers supply addresses, so a bound is needed.
 const NODES_MAX: usize = 256;
@@ -109,8 +109,8 @@ impl Pool {
             return Err(cause.clone());
         }
         let connected = Box::pin(self.connector.connect(&node.address, self.connect_timeout)).await;
-        let is_tls = |cause: &&Cause| matches!(cause, Cause::Connect { reason, .. } if reason.contains(HANDSHAKE_FAILED));
-        *node.tls_problem.lock() = connected.as_ref().err().filter(is_tls).cloned();
+        *node.tls_problem.lock() =
+            connected.as_ref().err().filter(|cause| is_handshake_failure(cause)).cloned();
         match connected {
             Ok(channel) => {
                 node.slots[slot].responded.store(false, Ordering::Relaxed);

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::error::SecurityError;
+use crate::error::{Cause, SecurityError};
 
 /// Several times the size of an operating system's CA bundle.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -167,7 +167,12 @@ impl Tls {
 }
 
 /// Starts the text of every handshake error.
-pub(crate) const HANDSHAKE_FAILED: &str = "TLS handshake failed";
+const HANDSHAKE_FAILED: &str = "TLS handshake failed";
+
+/// Returns whether a connection failed in the TLS handshake.
+pub(crate) fn is_handshake_failure(cause: &Cause) -> bool {
+    matches!(cause, Cause::Connect { reason, .. } if reason.contains(HANDSHAKE_FAILED))
+}
 
 fn builder(
     roots: &Arc<RootCertStore>,

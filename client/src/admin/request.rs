@@ -12,6 +12,7 @@ use crate::core::{RpcError, RpcFuture};
 use crate::error::Cause;
 use crate::raw::Channel;
 use crate::response::StatusClass;
+use crate::tls::is_handshake_failure;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -134,14 +135,19 @@ impl Admin {
                         }
                         match classify(response, &address) {
                             ControlFlow::Break(result) => return result,
-                            // A server's error is more informative than a connect failure.
+                            ControlFlow::Continue(AdminError::Unavailable(cause))
+                                if is_handshake_failure(&cause) =>
+                            {
+                                last_error = AdminError::Unavailable(cause);
+                            }
+                            // An error with a reason is more informative than a connect failure.
                             ControlFlow::Continue(AdminError::Unavailable(Cause::Connect { .. }))
-                                if matches!(last_error, AdminError::Unavailable(Cause::Status { .. })) => {}
+                                if has_reason(&last_error) => {}
                             // The operation's deadline cut this attempt short.
                             ControlFlow::Continue(AdminError::Unavailable(Cause::Deadline { .. }))
                                 if time < timeout =>
                             {
-                                if !matches!(last_error, AdminError::Unavailable(Cause::Status { .. })) {
+                                if !has_reason(&last_error) {
                                     last_error =
                                         AdminError::Unavailable(Cause::Deadline { after: self.timeout });
                                 }
@@ -157,6 +163,11 @@ impl Admin {
         }
         Err(last_error)
     }
+}
+
+/// Returns whether a server has said why it is unavailable, or a TLS handshake has shown it.
+fn has_reason(error: &AdminError) -> bool {
+    matches!(error, AdminError::Unavailable(cause) if cause.code().is_some() || is_handshake_failure(cause))
 }
 
 /// The retry rule for idempotent requests.

@@ -162,6 +162,10 @@ async fn tls_verifies_the_server_and_explains_failures() {
         let error = client(address, tls).admin().broker_groups().await.expect_err(advice).to_string();
         assert!(error.contains(advice), "{error}");
     }
+    let untrusting =
+        Client::builder().name_servers([&address]).tls(trust("other/ca.pem")).build().expect("valid");
+    let error = untrusting.admin().timeout(Duration::from_secs(2)).users().await.expect_err("untrusted");
+    assert!(error.to_string().contains("trust the CA"), "retries keep the advice: {error}");
     assert!(
         Tls::ca_file(dir.join("ca.key")).is_err_and(|error| error.to_string().contains("no CA certificate"))
     );
