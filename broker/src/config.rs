@@ -7,6 +7,7 @@ mod warnings;
 
 use std::path::PathBuf;
 
+pub use mq_auth::{AuthMode, AuthSection};
 pub use mq_raft::{GroupSection, MemberSection, TimerProfile, TimersSection};
 use serde::{Deserialize, Serialize};
 
@@ -66,6 +67,8 @@ pub struct Config {
     pub retention: RetentionSection,
     /// TLS for clients, administrators and monitoring.
     pub tls: TlsSection,
+    /// Authentication and authorization.
+    pub auth: AuthSection,
     /// Mutual TLS between nodes.
     pub node_tls: NodeTlsSection,
     /// Automatic renewal of invisible durations.
@@ -351,6 +354,7 @@ impl Default for Config {
             disk: DiskSection::default(),
             retention: RetentionSection::default(),
             tls: TlsSection::default(),
+            auth: AuthSection::default(),
             node_tls: NodeTlsSection::default(),
             consume: ConsumeSection::default(),
             remoting: RemotingSection::default(),

@@ -142,7 +142,8 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
     let _ = check.set(Box::new(broker.readiness()));
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));
-    monitoring::serve(&lifecycle.tasks, metrics_port, admin_http::metrics_routes(metrics), security);
+    let routes = broker.guard().metrics_routes(metrics, config.tls.mode);
+    monitoring::serve(&lifecycle.tasks, metrics_port, routes, security);
     if dev.is_some() {
         // The API port serves route queries, too.
         let routes = routes_port.as_ref().map_or(broker.api_address(), Bound::address);

@@ -188,9 +188,15 @@ impl Broker {
         &self.admin
     }
 
+    /// Returns the guard that authorizes requests.
+    pub fn guard(&self) -> &Arc<mq_auth::Guard> {
+        &self.service().guard
+    }
+
     /// Registers the broker's metrics.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.service().metrics.register(registry);
+        self.service().guard.register_metrics(registry, true);
         self.service().tls.register_metrics(registry);
     }
 

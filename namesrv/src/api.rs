@@ -15,6 +15,7 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_auth::grpc::GuardedRoutes;
 use mq_node::listener::{Bound, Limits, Listener, Remoting};
 use mq_protocol::cluster::acl_admin_server::AclAdminServer;
 use mq_protocol::cluster::acl_sync_server::AclSyncServer;
@@ -25,7 +26,7 @@ use mq_protocol::headers::{self, parse_timeout};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use mq_remoting::server::IDLE_TIMEOUT;
 use tokio::sync::Semaphore;
-use tonic::codegen::{Service as _, http};
+use tonic::codegen::http;
 use tonic::service::Routes;
 
 use self::remoting::RemotingApi;
@@ -50,7 +51,7 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
         drain_timeout: Duration::from_secs(2),
         ..Limits::new(bound.port(), connections_max)
     };
-    let routes = routes(node).prepare();
+    let routes = GuardedRoutes::new(routes(node), node.guard.clone(), REQUEST_BYTES_MAX);
     let handler = RemotingApi::new(node.clone(), config, bound.address().port()).into_handler();
     let permits = Arc::new(Semaphore::new(connections_max as usize));
     // The Java 5 client connects to every name server and stays silent on all but one.
@@ -59,10 +60,12 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
         ..Remoting::new(node.tls.clients().clone(), permits, handler)
     };
     let bound = bound.with_remoting(remoting);
-    bound.serve_with(limits, node.tls.api(), move |request: http::Request<_>| {
+    bound.serve_with(limits, node.tls.api(), move |mut request: http::Request<_>| {
+        // Route queries here ignore the header, so the guard must too.
+        request.headers_mut().remove(headers::NAMESPACE);
         let timeout =
             request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));
-        let response = routes.clone().call(request);
+        let response = routes.clone().call(request.map(tonic::body::Body::new));
         async move {
             let response = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), response).await;
             response.unwrap_or_else(|_| Ok(tonic::Status::cancelled("Timeout expired").into_http()))

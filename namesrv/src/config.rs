@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use mq_auth::AuthSection;
 use mq_node::exposure::Exposure;
 use mq_node::tls::{NodeTlsSection, TlsSection};
 use mq_raft::{GroupConfig, Limits as RaftLimits, MemberConfig, Role};
@@ -45,6 +46,8 @@ pub struct Config {
     pub log: LogSection,
     /// TLS for clients, administrators and monitoring.
     pub tls: TlsSection,
+    /// Authentication and authorization.
+    pub auth: AuthSection,
     /// Mutual TLS between nodes.
     pub node_tls: NodeTlsSection,
 }
@@ -157,6 +160,7 @@ impl Default for Config {
             limits: Limits::default(),
             log: LogSection::default(),
             tls: TlsSection::default(),
+            auth: AuthSection::default(),
             node_tls: NodeTlsSection::default(),
         }
     }
@@ -194,6 +198,7 @@ impl Config {
             log,
             tls,
             node_tls,
+            auth,
         } = self;
         for (key, value) in [("cluster", cluster), ("node", node)] {
             if value.is_empty() || value.len() > 64 || !value.chars().all(is_name_char) {
@@ -214,6 +219,7 @@ impl Config {
         limits.validate()?;
         tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
         node_tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
+        auth.validate(node_tls.mode).or_else(|(key, problem)| invalid(key, problem))?;
         log.validate()
     }
 
@@ -222,7 +228,7 @@ impl Config {
     pub fn security_warnings(&self) -> Vec<String> {
         let listeners = vec![("api_listen", &*self.api_listen), ("metrics_listen", &*self.metrics_listen)];
         let (raft_listen, tls, node_tls) = (&*self.raft_listen, self.tls.mode, self.node_tls.mode);
-        let auth_required = false;
+        let auth_required = self.auth.mode == mq_auth::AuthMode::Required;
         Exposure { listeners, raft_listen, auth_required, tls, node_tls }.warnings()
     }
 

@@ -70,7 +70,10 @@ async fn serve(config: &Config) -> Result<Exit, NotStarted> {
     let server = start.await.map_err(NotStarted::Start)?;
     let metrics = Metrics::new("mqnamesrv", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| server.register_metrics(registry));
-    let routes = admin_http::metrics_routes(metrics).merge(admin_http::probe_routes(server.readiness()));
+    let routes = server
+        .guard()
+        .metrics_routes(metrics, config.tls.mode)
+        .merge(admin_http::probe_routes(server.readiness()));
     monitoring::serve(&lifecycle.tasks, port, routes, Arc::new(server.tls().clients().clone().into()));
     tracing::info!(cluster = config.cluster, node = config.node, api = %server.api_address(), "name server started");
     Ok(lifecycle.run(STOP_TIMEOUT, server.stop()).await)

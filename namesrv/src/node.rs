@@ -33,6 +33,7 @@ pub struct Node {
     /// The witnesses of broker groups that this process hosts.
     pub witnesses: Arc<mq_raft::Witnesses>,
     pub state: NameState,
+    pub guard: Arc<mq_auth::Guard>,
     pub liveness: Liveness,
     pub contact: Contact,
     /// Connections to the other name servers.

@@ -126,6 +126,7 @@ impl NameServer {
         let tls = Tls::load(&config.tls, &config.node_tls, deps.fs.as_ref(), &config.data, host.as_slice())?;
         let bound = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let transport = Transport::bind_with_tls(&config.raft_listen, tls.nodes().clone()).await?;
+        let guard = mq_auth::Guard::new(&config.cluster, &config.auth, config.node_tls.mode);
         let (state, metrics) = (NameState::default(), NameMetrics::default());
         let (space, witnesses) =
             (Arc::new(DiskSpace::new(config.limits.free_bytes_min)), Arc::<Witnesses>::default());
@@ -153,6 +154,7 @@ impl NameServer {
             raft,
             witnesses,
             state,
+            guard,
             liveness: Liveness::new(config.limits.lost_after_ms),
             contact: Contact::new(config.limits.route_age_ms_max),
             peers: ChannelPool::new(tls.nodes().clone()),
@@ -187,6 +189,12 @@ impl NameServer {
         &self.node.tls
     }
 
+    /// Returns the guard that authorizes requests.
+    #[must_use]
+    pub fn guard(&self) -> &Arc<mq_auth::Guard> {
+        &self.node.guard
+    }
+
     /// Returns the current leader, if this node knows one.
     #[must_use]
     pub fn leader(&self) -> Option<LeaderInfo> {
@@ -196,6 +204,7 @@ impl NameServer {
     /// Registers the server's metrics.
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.node.metrics.register(registry);
+        self.node.guard.register_metrics(registry, false);
         self.node.tls.register_metrics(registry);
     }
 

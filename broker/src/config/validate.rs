@@ -40,6 +40,16 @@ impl Config {
         self.retention.validate(self.log.segment_size)?;
         validate_consume(&self.consume)?;
         self.tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
+        self.auth.validate(self.node_tls.mode).map_err(|(key, problem)| invalid(key, problem))?;
+        if self.auth.public_routes {
+            return Err(invalid("auth.public_routes", "applies only to name servers"));
+        }
+        if self.auth.mode != super::AuthMode::Off && self.name.members.is_empty() {
+            return Err(invalid(
+                "auth.mode",
+                "needs `name.members`, because the name servers store the users",
+            ));
+        }
         self.node_tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
         self.validate_remoting()?;
         self.limits.validate()

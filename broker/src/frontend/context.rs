@@ -21,6 +21,7 @@ pub(super) fn truncated(text: &str) -> String {
 }
 
 /// Builds the context. The original address and principal are trusted only in a forwarded request on the API port.
+/// With `node_tls.mode = "required"`, the guard lets only nodes mark a request as forwarded.
 pub(super) fn parse<T>(request: &tonic::Request<T>) -> Result<RequestContext, InvalidRequest> {
     let (metadata, peer) = (request.metadata(), request.extensions().get::<Peer>());
     let text = |name| header(metadata, name);
@@ -36,6 +37,7 @@ pub(super) fn parse<T>(request: &tonic::Request<T>) -> Result<RequestContext, In
         connection: request.extensions().get().cloned().unwrap_or_default(),
     };
     let mut cx = RequestContext::new(client, timeout.transpose()?);
+    cx.principal = request.extensions().get::<mq_auth::Caller>().map(Principal::from).unwrap_or_default();
     if let Some(node) = text(headers::FORWARDED).filter(|_| peer.is_some_and(|peer| peer.port == Port::Api)) {
         cx.forwarding = Forwarding::AlreadyForwarded(node.to_owned());
         if let Some(term) = text(TERM_HEADER).and_then(|term| term.parse().ok()) {

@@ -11,6 +11,7 @@ pub(crate) mod remoting;
 
 use std::sync::Arc;
 
+use mq_auth::grpc::GuardedRoutes;
 use mq_node::listener::{Bound, Limits, Listener};
 use mq_node::tls::Security;
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
@@ -19,7 +20,6 @@ use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::forward::forwarding_server::{self, ForwardingServer};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use tokio_util::sync::CancellationToken;
-use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
 use self::admin::AdminFrontend;
@@ -33,7 +33,10 @@ use crate::cluster::forward::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::service::AdminService;
 
 /// Returns the gRPC services of the client port and of the API port.
-pub(crate) fn routes(admin: &Arc<AdminService>, remoting: Arc<RemotingFrontend>) -> (Routes, Routes) {
+pub(crate) fn routes(
+    admin: &Arc<AdminService>,
+    remoting: Arc<RemotingFrontend>,
+) -> (GuardedRoutes, GuardedRoutes) {
     macro_rules! limited {
         ($server:expr) => {
             $server.max_decoding_message_size(REQUEST_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -57,24 +60,25 @@ pub(crate) fn routes(admin: &Arc<AdminService>, remoting: Arc<RemotingFrontend>)
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(sharing.clone())
         .add_service(members);
-    (Routes::new(messaging).add_service(sharing), api)
+    let guarded = |routes| GuardedRoutes::new(routes, Arc::clone(&admin.broker.guard), REQUEST_BYTES_MAX);
+    (guarded(Routes::new(messaging).add_service(sharing)), guarded(api))
 }
 
 /// Serves `routes`, limiting the number of protobuf fields in each request before it is decoded. Requests wait for
 /// `started`, except those of other brokers, which must reach this node's remoting clients meanwhile.
 pub(crate) fn serve(
     bound: Bound,
-    routes: Routes,
+    routes: GuardedRoutes,
     connections_max: u32,
     security: Security,
     started: CancellationToken,
 ) -> Listener {
-    let (limits, routes) = (Limits::new(bound.port(), connections_max), routes.prepare());
+    let limits = Limits::new(bound.port(), connections_max);
     bound.serve_with(limits, security, move |request: http::Request<_>| {
         let (head, body) = request.into_parts();
-        let body = FieldLimitedBody::new(head.uri.path(), body);
+        let body = tonic::body::Body::new(FieldLimitedBody::new(head.uri.path(), body));
         let is_forwarded = head.uri.path().split('/').nth(1) == Some(forwarding_server::SERVICE_NAME);
-        let (mut routes, started) =
+        let (routes, started) =
             (routes.clone(), (!is_forwarded && !started.is_cancelled()).then(|| started.clone()));
         async move {
             if let Some(started) = started {

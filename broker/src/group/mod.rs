@@ -39,6 +39,9 @@ use crate::group::outage::Outage;
 use crate::model::{BrokerError, Resource};
 use crate::state::{DEFAULT_QUEUES, StateView, SubscriptionGroup, Topic};
 
+/// Decides whether a request may use the topic of a message that it names by its offset.
+pub(crate) type TopicCheck<'a> = &'a (dyn Fn(&Topic) -> Result<(), crate::model::Error> + Sync);
+
 /// Commit timeout for proposals from background tasks.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,5 +1,6 @@
 //! Schedules the retry or the dead letter of a message that a remoting consumer failed to process.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use mq_protocol::cluster::{QueueRef, SendBackCommand};
@@ -11,8 +12,9 @@ use mq_protocol::names::{self, DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_store::{LogOffset, Term};
 
 use super::consume::read::{self, StoredMessage};
-use super::{BrokerGroup, Lookup, encode_command};
+use super::{BrokerGroup, Lookup, TopicCheck, encode_command};
 use crate::model::{BrokerError, Error, delay_of_level, resource};
+use crate::state::Topic;
 
 /// The delay level of the first retry. Each further one uses the next level.
 const FIRST_RETRY_LEVEL: u64 = 3;
@@ -30,6 +32,7 @@ pub(crate) struct SendBack<'a> {
     pub delay_level: i64,
     /// Overrides the group's limit.
     pub retries_max: Option<u32>,
+    pub authorize: TopicCheck<'a>,
 }
 
 impl BrokerGroup {
@@ -44,7 +47,8 @@ impl BrokerGroup {
         self.has_subscription_group(&resource("", request.group), deadline).await?;
         let unknown = || BrokerError::UnknownGroup { group: request.group.to_owned() };
         let group = self.subscription_group("", request.group).ok_or_else(unknown)?;
-        let stored = self.read_delivered(request.physical_offset, deadline).await?;
+        let (source, stored) = self.read_delivered(request.physical_offset, deadline).await?;
+        (request.authorize)(&source)?;
         let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
         let retries = match stored.attempts_before {
             0 => u32::try_from(record.reconsume_times).unwrap_or(0),
@@ -77,7 +81,11 @@ impl BrokerGroup {
         Ok(())
     }
 
-    async fn read_delivered(&self, offset: u64, deadline: Instant) -> Result<StoredMessage, BrokerError> {
+    async fn read_delivered(
+        &self,
+        offset: u64,
+        deadline: Instant,
+    ) -> Result<(Arc<Topic>, StoredMessage), BrokerError> {
         let probe = async || {
             let shared = self.open()?.view.shared();
             let reading = tokio::task::spawn_blocking(move || read::probe(&shared, LogOffset(offset)));

@@ -16,11 +16,17 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 /// The identity that a request is executed as.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Principal {
-    /// The client was not authenticated.
+    /// A node, or a client that was not authenticated.
     #[default]
     Anonymous,
     /// A user that the first broker authenticated.
     User(String),
+}
+
+impl From<&mq_auth::Caller> for Principal {
+    fn from(caller: &mq_auth::Caller) -> Self {
+        caller.user().map_or(Self::Anonymous, |name| Self::User(name.to_owned()))
+    }
 }
 
 /// The client that issued a request, also after forwarding.

@@ -77,6 +77,12 @@ impl From<InvalidRequest> for Error {
     }
 }
 
+impl From<mq_auth::Denial> for Error {
+    fn from(denial: mq_auth::Denial) -> Self {
+        Self::new(denial.kind.code(), denial.message)
+    }
+}
+
 impl From<Invalid> for Error {
     fn from(error: Invalid) -> Self {
         InvalidRequest::from(error).into()

@@ -3,6 +3,7 @@
 //! A front end decodes a request, calls [`BrokerService`] or [`AdminService`], and encodes the result. The service
 //! validates the request, opens its tracing span, finds the broker group and executes the request on the leader.
 
+mod access;
 mod admin;
 pub mod clients;
 mod consumer_group;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, TryFutureExt as _};
+use mq_auth::Guard;
 use mq_node::tls::Tls;
 use mq_runtime::clock::Clock;
 use mq_runtime::tasks::Tasks;
@@ -55,6 +57,7 @@ const RELAYED_HEARTBEATS_MAX: usize = 2_048;
 /// Serves producers and consumers on any node. A follower forwards requests to the leader.
 pub struct BrokerService {
     pub(crate) config: Config,
+    pub(crate) guard: Arc<Guard>,
     pub(crate) cluster: Arc<ClusterView>,
     pub(crate) clients: Arc<Clients>,
     pub(crate) producers: Arc<Producers>,
@@ -114,6 +117,7 @@ impl BrokerService {
     ) -> Self {
         Self {
             config: config.clone(),
+            guard: Guard::new(&config.cluster, &config.auth, config.node_tls.mode),
             cluster: Arc::new(ClusterView::new(config, &tls)),
             clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
             producers: Arc::default(),

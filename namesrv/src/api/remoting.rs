@@ -58,12 +58,13 @@ impl RemotingApi {
 
     pub(super) fn into_handler(self) -> RemotingHandler {
         let (api, budget) = (Arc::new(self), Budget::new(BUFFERED_BYTES_MAX));
-        Arc::new(move |RemotingConnection { stream, stop, .. }| {
+        Arc::new(move |RemotingConnection { stream, stop, address }| {
             let (api, link, close) = (Arc::clone(&api), Link::new(Arc::clone(&budget)), stop.child_token());
             Box::pin(async move {
                 let (api, close) = (&*api, &close);
                 server::serve(stream, &link, close, |request| async move {
-                    Some(api.handle(&request, close).await)
+                    let handler = api.handle(&request, close);
+                    Some(mq_auth::remoting::serve(&api.node.guard, &request, address, handler).await)
                 })
                 .await;
             })

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_auth::{Actions, Caller, Requirement};
 use mq_protocol::v2::retry_policy::Strategy;
 use mq_protocol::v2::telemetry_command::Command;
 use mq_protocol::{v2, v2::settings::PubSub};
@@ -18,7 +19,9 @@ use super::namespace::Namespaced as _;
 use super::{GrpcFrontend, address, decode};
 use crate::cluster::convert::{decode_resource, encode_check, encode_duration, signed};
 use crate::frontend::context;
-use crate::model::{ClientCommand, FilterExpression, HeartbeatRequest, InvalidRequest, Resource, Result};
+use crate::model::{
+    ClientCommand, Error, FilterExpression, HeartbeatRequest, InvalidRequest, Resource, Result,
+};
 use crate::service::BrokerService;
 use crate::service::clients::TopicUse;
 use crate::service::clients::producers::{CommandSink, Registration};
@@ -35,6 +38,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The attempts per send, including the first, of a producer that has not chosen a number.
 const SEND_ATTEMPTS: i32 = 3;
 
+const RPC: &str = "Telemetry";
+
 type Item = tonic::Result<v2::TelemetryCommand>;
 pub(super) type Outgoing = ReceiverStream<Item>;
 
@@ -44,6 +49,7 @@ impl GrpcFrontend {
         request: Request<Streaming<v2::TelemetryCommand>>,
     ) -> tonic::Result<Outgoing> {
         context::parse(&request).map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
+        let caller = request.extensions().get().cloned().unwrap_or_else(|| Caller::anonymous(None));
         let (mut call, incoming) = Call::new(request);
         let (out, stream) = mpsc::channel(QUEUE_MAX);
         if let error @ Err(_) = call.check_headers() {
@@ -54,8 +60,15 @@ impl GrpcFrontend {
         let Ok(permit) = Arc::clone(&self.sessions).try_acquire_owned() else {
             return Err(tonic::Status::resource_exhausted("too many streams: limits.clients_max is reached"));
         };
-        let session =
-            Session { service: Arc::clone(&self.service), call, out, registration: None, settings: None };
+        let session = Session {
+            service: Arc::clone(&self.service),
+            call,
+            caller,
+            requirement: Requirement::USER,
+            out,
+            registration: None,
+            settings: None,
+        };
         self.service.tasks.spawn("telemetry stream", OnError::Log, async move {
             session.run(incoming).await;
             drop(permit);
@@ -67,6 +80,9 @@ impl GrpcFrontend {
 struct Session {
     service: Arc<BrokerService>,
     call: Call,
+    caller: Caller,
+    /// What the latest settings need. The stream ends if it is revoked.
+    requirement: Requirement,
     out: mpsc::Sender<Item>,
     registration: Option<Registration>,
     /// The client's latest settings. They are completed for every push, because its group may have changed.
@@ -104,6 +120,9 @@ impl Session {
                     }
                     next = first_command.zip(resend.next()).map(|(first_command, delay)| first_command + *delay);
                 }
+                denial = self.service.guard.revoked(&self.caller, RPC, &self.requirement) => {
+                    return self.fail(denial.into()).await;
+                }
                 () = stopping.cancelled() => {
                     self.end(tonic::Status::unavailable("the broker is stopping")).await;
                     return;
@@ -129,11 +148,11 @@ impl Session {
 
     async fn update(&mut self, mut settings: v2::Settings) -> bool {
         settings.pub_sub.default_namespace(&self.call.namespace);
+        self.requirement = mq_auth::grpc::settings(&settings);
         let published = match self.announce(&settings) {
             Ok(published) => published,
-            error => {
-                let status = Some(self.call.status(&error));
-                self.write(Ok(v2::TelemetryCommand { status, command: None })).await;
+            Err(error) => {
+                self.fail(error).await;
                 return false;
             }
         };
@@ -141,11 +160,16 @@ impl Session {
         let open = self.push_settings().await;
         // Registered last, so that commands follow the settings.
         if let Some(topics) = published.filter(|_| open) {
-            let out = self.out.clone();
+            let (out, guard, caller) =
+                (self.out.clone(), Arc::clone(&self.service.guard), self.caller.clone());
             let sink: CommandSink = Arc::new(move |ClientCommand::CheckTransaction(check)| {
-                out.try_reserve().is_ok_and(|slot| {
-                    encode_check(check.clone()).map(|command| slot.send(Ok(command))).is_ok()
-                })
+                // A check is addressed to a client id, which any client can claim.
+                let publish =
+                    Requirement::USER.topic(&check.topic.namespace, &check.topic.name, Actions::PUB);
+                guard.permits(&caller, &publish)
+                    && out.try_reserve().is_ok_and(|slot| {
+                        encode_check(check.clone()).map(|command| slot.send(Ok(command))).is_ok()
+                    })
             });
             self.registration = Some(self.service.producers.register(&self.call.cx.client.id, topics, sink));
         }
@@ -155,6 +179,7 @@ impl Session {
     /// Reports the client to the service. Returns its topics if it is a producer.
     fn announce(&self, settings: &v2::Settings) -> Result<Option<Vec<Resource>>> {
         check_size(settings)?;
+        self.service.guard.authorize(&self.caller, RPC, &self.requirement)?;
         let client_type = decode::client_type(settings.client_type.unwrap_or_default())?;
         let mut client = HeartbeatRequest { client_type, ..Default::default() };
         let (mut uses, mut published) = (Vec::new(), None);
@@ -188,6 +213,12 @@ impl Session {
         let Some(settings) = self.complete(settings).await else { return true };
         let status = Some(self.call.status(&Ok(())));
         self.write(Ok(v2::TelemetryCommand { status, command: Some(Command::Settings(settings)) })).await
+    }
+
+    /// Sends an error as a command, where clients look for it.
+    async fn fail(&mut self, error: Error) {
+        let status = Some(self.call.status::<()>(&Err(error)));
+        self.write(Ok(v2::TelemetryCommand { status, command: None })).await;
     }
 
     async fn end(&self, status: tonic::Status) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mq_auth::Actions;
 use mq_remoting::{Frame, Rejection, codec, request, response};
 use mq_store::Term;
 
@@ -12,6 +13,7 @@ use super::{Failure, Port, RemotingFrontend, Result, execute};
 use crate::group::BrokerGroup;
 use crate::model::{self, RemotingRequest, RequestContext, TermFence};
 use crate::service::{AdminService, BrokerService};
+use crate::state::Topic;
 
 /// Requests carry no deadline. Producers and consumers wait for 3 s.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(2_700);
@@ -105,6 +107,12 @@ impl Call {
 
     pub(super) fn store_host(&self) -> SocketAddr {
         self.port.store_host
+    }
+
+    /// Checks the user's permission on the topic of a message that the request names by its offset.
+    pub(super) fn authorize(&self, topic: &Topic, actions: Actions) -> model::Result<()> {
+        let operation = mq_auth::remoting::operation(self.request.code);
+        self.service().authorize_topic(&self.cx, operation, (&topic.namespace, &topic.name), actions)
     }
 
     /// Executes the request on the leader, waiting through an election. It may be executed more than once.

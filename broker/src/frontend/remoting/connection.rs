@@ -1,21 +1,24 @@
 //! Serves one connection: keeps its session, starts its requests and records metrics.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use mq_auth::Caller;
 use mq_node::listener::{self, RemotingConnection};
 use mq_protocol::names;
 use mq_remoting::server::{self, Link};
 use mq_remoting::{Frame, request};
+use parking_lot::Mutex;
 
 use super::order::Order;
 use super::push::LinkChannel;
 use super::send::{self, Sender};
-use super::{Call, Failure, Port, RemotingFrontend, Result, call, members, receive};
-use crate::model::{ClientInfo, RequestContext, SessionInfo};
+use super::{Call, Failure, Port, RemotingFrontend, Result, call, failure, members, receive};
+use crate::model::{ClientInfo, Principal, RequestContext, SessionInfo};
 use crate::service::sessions::Session;
 
 struct Connection {
@@ -23,6 +26,9 @@ struct Connection {
     template: Call,
     session: Arc<Session>,
     link: Link,
+    address: SocketAddr,
+    /// The sender of the last request that was admitted.
+    caller: Arc<Mutex<Caller>>,
     sender: Sender,
     /// Whether a failed send-back has been logged. The client may get no response that could tell it.
     has_warned: AtomicBool,
@@ -40,13 +46,17 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
         ..ClientInfo::default()
     };
     let template = Call::new(frontend, port, Frame::request(0), RequestContext::new(client, None));
-    let channel = Box::new(LinkChannel { link: link.clone(), template: template.clone() });
+    let caller = Arc::new(Mutex::new(Caller::anonymous(Some(address))));
+    let channel =
+        Box::new(LinkChannel { link: link.clone(), template: template.clone(), caller: Arc::clone(&caller) });
     let info = SessionInfo { address: address.to_string(), ..SessionInfo::default() };
     let entry = template.service().sessions.open(template.broker_group(), info, channel);
     let connection = Connection {
         template,
         session: Arc::clone(&entry.session),
         link,
+        address,
+        caller,
         sender: Sender::default(),
         has_warned: AtomicBool::new(false),
     };
@@ -79,10 +89,20 @@ impl Connection {
     }
 
     fn start(&self, request: Frame, order: &mut Order) -> BoxFuture<'_, Option<Frame>> {
-        let (code, started, call) = (request.code, Instant::now(), self.call(request));
+        let (code, started, guard) = (request.code, Instant::now(), &self.template.service().guard);
+        let admitted = match mq_auth::remoting::admit(guard, &request, self.address) {
+            Ok(admitted) => admitted,
+            Err(denial) => {
+                let response = failure::denied(&request, denial);
+                self.record(code, response.as_ref(), started);
+                return Box::pin(std::future::ready(response));
+            }
+        };
+        let mut call = self.call(request);
+        call.cx.principal = Principal::from(&admitted.caller);
+        self.caller.lock().clone_from(&admitted.caller);
         let language = call.request.language;
         members::observe(&call, &self.session);
-        let polls = matches!(code, request::PULL_MESSAGE | request::LITE_PULL_MESSAGE);
         let handling: BoxFuture<'_, Result<Frame>> = if send::is_send(code) {
             self.sender.start(call, &self.session).unwrap_or_else(|failure| Box::pin(async { Err(failure) }))
         } else if let Some(turn) = order.enqueue(&call.request) {
@@ -97,7 +117,8 @@ impl Connection {
             let result = tokio::select! {
                 biased;
                 result = handling => result,
-                () = self.link.closed(), if polls => return None,
+                () = self.link.closed(), if is_poll(code) => return None,
+                denial = admitted.revoked(guard) => Err(Failure::Rejected(denial.into())),
             };
             if let Err(failure @ Failure::Broker(error)) = &result
                 && code == request::CONSUMER_SEND_MSG_BACK
@@ -107,17 +128,23 @@ impl Connection {
                 tracing::warn!(client = self.session.info().client_id, %error, "failed to schedule a consumer's retry");
             }
             let response = result.map_or_else(|failure| failure.into_response(code, language), Some);
-            let outcome = response.as_ref().map(|response| response.code);
-            self.template.service().metrics.remoting_rpc(
-                metric_name(code),
-                outcome,
-                polls,
-                started.elapsed(),
-            );
+            self.record(code, response.as_ref(), started);
+            if let Some(response) = &response {
+                admitted.finish(response);
+            }
             response
         }
         .boxed()
     }
+
+    fn record(&self, code: i32, response: Option<&Frame>, started: Instant) {
+        let (metrics, outcome) = (&self.template.service().metrics, response.map(|response| response.code));
+        metrics.remoting_rpc(metric_name(code), outcome, is_poll(code), started.elapsed());
+    }
+}
+
+fn is_poll(code: i32) -> bool {
+    matches!(code, request::PULL_MESSAGE | request::LITE_PULL_MESSAGE)
 }
 
 /// Returns a label from a fixed set, since clients choose the code.

@@ -1,7 +1,7 @@
 //! Turns errors into responses that clients react to safely.
 
 use mq_protocol::names::Invalid;
-use mq_remoting::{Frame, Rejection, request, response};
+use mq_remoting::{Frame, Rejection, request, response, version};
 
 use crate::model::{BrokerError, Error, ErrorCode, InvalidRequest, Outcome};
 
@@ -59,12 +59,21 @@ impl Failure {
     }
 }
 
+/// Returns the response to a request that the guard has denied, or `None` for the clients that would skip messages after
+/// one, as they do after the errors above.
+pub(super) fn denied(request: &Frame, denial: mq_auth::Denial) -> Option<Frame> {
+    if request.code == request::QUERY_CONSUMER_OFFSET && request.version < version::V5_0_0 {
+        return None;
+    }
+    Failure::Broker(denial.into()).into_response(request.code, request.language)
+}
+
 /// Never returns 10, 11 or 12, which producers treat as success.
 fn response_code(code: ErrorCode) -> i32 {
     match code {
         ErrorCode::HaNotAvailable => response::SERVICE_NOT_AVAILABLE,
         ErrorCode::TooManyRequests => response::SYSTEM_BUSY,
-        ErrorCode::Forbidden => response::NO_PERMISSION,
+        ErrorCode::Unauthorized | ErrorCode::Forbidden => response::NO_PERMISSION,
         ErrorCode::TopicNotFound => response::TOPIC_NOT_EXIST,
         ErrorCode::ConsumerGroupNotFound => response::SUBSCRIPTION_GROUP_NOT_EXIST,
         ErrorCode::OffsetNotFound => response::QUERY_NOT_FOUND,

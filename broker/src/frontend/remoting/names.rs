@@ -43,12 +43,14 @@ impl RemotingFrontend {
     /// Returns the function that serves the connections of a port without a broker group.
     pub(crate) fn routes_handler(self: &Arc<Self>) -> RemotingHandler {
         let frontend = Arc::clone(self);
-        Arc::new(move |RemotingConnection { stream, stop, .. }| {
+        Arc::new(move |RemotingConnection { stream, stop, address }| {
             let frontend = Arc::clone(&frontend);
             Box::pin(async move {
                 let (link, registry) = (Link::new(Arc::clone(&frontend.budget)), LocalRegistry(&frontend));
                 let handle = |request: Frame| async move {
-                    Some(registry.respond(&request).await.unwrap_or_else(Frame::from))
+                    let (guard, handler) = (&registry.0.admin.broker.guard, registry.respond(&request));
+                    let handler = async { handler.await.unwrap_or_else(Frame::from) };
+                    Some(mq_auth::remoting::serve(guard, &request, address, handler).await)
                 };
                 server::serve(stream, &link, &stop, handle).await;
             })

@@ -1,11 +1,14 @@
 //! Encodes the broker's own requests to a client.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use mq_auth::{Actions, Caller, Requirement};
 use mq_remoting::server::Link;
 use mq_remoting::{Frame, codec, request};
+use parking_lot::Mutex;
 
 use super::{Call, offsets, transaction};
 use crate::model::{OffsetsReset, PushCommand};
@@ -14,11 +17,24 @@ use crate::service::sessions::{CLIENT_TIMEOUT, Channel};
 pub(super) struct LinkChannel {
     pub link: Link,
     pub template: Call,
+    /// The connection's user.
+    pub caller: Arc<Mutex<Caller>>,
 }
 
 impl Channel for LinkChannel {
     fn push<'a>(&'a self, broker_group: &'a str, command: &'a PushCommand) -> BoxFuture<'a, Option<Bytes>> {
         Box::pin(async move {
+            // Any client can join a producer group, and a connection outlives a revocation.
+            let requirement = match command {
+                PushCommand::CheckTransaction(check) => {
+                    Requirement::USER.topic("", &check.topic.name, Actions::PUB)
+                }
+                _ => Requirement::USER,
+            };
+            let caller = self.caller.lock().clone();
+            if !self.template.service().guard.permits(&caller, &requirement) {
+                return None;
+            }
             let request = match command {
                 PushCommand::ConsumersChanged(group) => {
                     Frame::request(request::NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", group)

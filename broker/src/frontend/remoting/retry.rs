@@ -1,5 +1,6 @@
 //! Takes back a message that a consumer failed to process.
 
+use mq_auth::Actions;
 use mq_protocol::message::id::offset_message_id;
 use mq_remoting::Frame;
 
@@ -14,6 +15,7 @@ pub(super) async fn send_back(call: &Call, leader: Leader<'_>) -> Result<Frame> 
         fallback_id: &offset_message_id(call.store_host(), physical_offset),
         delay_level: request.optional("delayLevel")?.unwrap_or(0),
         retries_max: request.optional::<i32>("maxReconsumeTimes")?.and_then(|max| max.try_into().ok()),
+        authorize: &|topic| call.authorize(topic, Actions::SUB),
     };
     leader.group.send_back(&send_back, leader.term, call.service().commit_by(&call.cx)).await?;
     Ok(Frame::ok())

@@ -1,5 +1,6 @@
 //! Ends transactions and encodes their checks.
 
+use mq_auth::Actions;
 use mq_protocol::cluster::ItemRef;
 use mq_protocol::message::Record;
 use mq_protocol::message::id::offset_message_id;
@@ -39,6 +40,7 @@ pub(super) async fn end(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         message: ItemRef { index: offset >> ITEM_BITS, item: (offset % (1 << ITEM_BITS)) as u32 },
         physical_offset: request.number("commitLogOffset")?,
         producer_group: request.text("producerGroup")?,
+        authorize: &|topic| call.authorize(topic, Actions::PUB),
     };
     leader.group.end_remoting_transaction(half, end, leader.term, call.service().commit_by(&call.cx)).await?;
     Ok(Frame::ok())

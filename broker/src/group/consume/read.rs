@@ -1,6 +1,7 @@
 //! Reads stored messages by physical offset, following pointers.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use mq_protocol::command;
@@ -9,7 +10,7 @@ use mq_store::commit_log::ReadHint;
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
 use crate::model::{BrokerError, Delivery};
-use crate::state::{RecordReader, Shared, StateView};
+use crate::state::{RecordReader, Shared, StateView, Topic};
 
 /// A stored message as seen from one queue.
 #[derive(Clone, Debug)]
@@ -149,12 +150,16 @@ pub(crate) fn read_one(
     resolve(offset, |at| records.read(at))
 }
 
-/// Like [`read_one`], for an offset from a client: returns `None` unless a queue has a message there.
-pub(crate) fn probe(shared: &Shared, offset: LogOffset) -> ReadResult {
-    match shared.records.probe(offset)? {
-        Some(item) if locate(shared, offset, &item)?.is_some() => read_one(&shared.records, offset),
-        _ => Ok(None),
-    }
+/// Like [`read_one`], for an offset from a client: returns `None` unless a queue has a message there. The topic is
+/// that of the queue.
+pub(crate) fn probe(
+    shared: &Shared,
+    offset: LogOffset,
+) -> Result<Option<(Arc<Topic>, StoredMessage)>, BrokerError> {
+    let Some(item) = shared.records.probe(offset)? else { return Ok(None) };
+    let Some((queue, _)) = locate(shared, offset, &item)? else { return Ok(None) };
+    let topic = shared.catalog.read().topic_by_id(queue.topic_id);
+    Ok(topic.zip(read_one(&shared.records, offset)?))
 }
 
 /// Returns the queue position of the item that was read at `offset`, or `None` if no queue has it. A message body can

@@ -22,9 +22,10 @@ use self::backoff::CheckBackoff;
 use crate::group::consume::read;
 use crate::group::delay::{sleep, time_until};
 use crate::group::{
-    BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command, internal, wait_until_leader,
+    BrokerGroup, COMMIT_TIMEOUT, TopicCheck, blocking, decode_result, encode_command, internal,
+    wait_until_leader,
 };
-use crate::model::{BrokerError, CheckTransactionRequest, is_from_remoting, resource};
+use crate::model::{BrokerError, CheckTransactionRequest, Error, is_from_remoting, resource};
 use crate::state::Topic;
 use crate::state::pointers::Outcome;
 use crate::state::schedule::{Due, Entry};
@@ -49,11 +50,12 @@ pub enum End {
 }
 
 /// A half message as a remoting producer names it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(crate) struct HalfRef<'a> {
     pub message: ItemRef,
     pub physical_offset: u64,
     pub producer_group: &'a str,
+    pub authorize: TopicCheck<'a>,
 }
 
 impl BrokerGroup {
@@ -64,7 +66,7 @@ impl BrokerGroup {
         end: End,
         term: Term,
         deadline: Instant,
-    ) -> Result<(), BrokerError> {
+    ) -> Result<(), Error> {
         let Some(half) = self.half(ItemId { index: named.message.index, item: named.message.item }).await?
         else {
             return Ok(());
@@ -75,12 +77,13 @@ impl BrokerGroup {
         let Some((stored, topic)) = stored.zip(view.topic_by_id(half.target.queue.topic_id)) else {
             return Ok(());
         };
+        (named.authorize)(&topic)?;
         if offset.0 != named.physical_offset
             || properties::find(&stored.properties()?, name::PRODUCER_GROUP) != Some(named.producer_group)
         {
-            return already_ended("its offset or producer group does not match the half message");
+            return Ok(already_ended("its offset or producer group does not match the half message")?);
         }
-        self.end_transaction(&topic, named.message, end, term, deadline).await
+        Ok(self.end_transaction(&topic, named.message, end, term, deadline).await?)
     }
 
     /// Ends a transaction. The first decision wins: repeating it succeeds, and the opposite one is rejected.

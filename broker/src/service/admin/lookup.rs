@@ -37,7 +37,18 @@ impl AdminService {
         let read = |group: Arc<BrokerGroup>, deadline| async move {
             find(&self.broker, &group, request, deadline).await
         };
-        self.read(cx, &request.group, request.local, request, read).await
+        let response = self.read(cx, &request.group, request.local, request, read).await?;
+        if matches!(request.by, Some(By::LogOffset(_))) {
+            for FoundMessage { namespace, topic, .. } in &response.messages {
+                self.broker.authorize_topic(
+                    cx,
+                    "FindMessages",
+                    (namespace, topic),
+                    mq_auth::Actions::READ,
+                )?;
+            }
+        }
+        Ok(response)
     }
 
     /// On the leader, finds messages by key or message id, newest first. Reduces `request.max` to its limit.

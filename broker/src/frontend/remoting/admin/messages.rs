@@ -1,5 +1,6 @@
 //! Finds messages by key, message id or physical offset.
 
+use mq_auth::Actions;
 use mq_protocol::cluster::FindMessagesRequest;
 use mq_protocol::cluster::find_messages_request::By;
 use mq_remoting::{Frame, Rejection, response};
@@ -63,6 +64,7 @@ pub(super) async fn record_at(call: &Call, leader: Leader<'_>, offset: i64) -> R
     let missing =
         || Rejection::new(response::SYSTEM_ERROR, format!("no queue has a message at offset {offset}"));
     let hit = hit.filter(|hit| hit.topic.namespace.is_empty()).ok_or_else(missing)?;
+    call.authorize(&hit.topic, Actions::READ)?;
     let mut body = Vec::new();
     record::encode_readable(&hit.delivery(), &hit.topic.name, call, &mut body).await?;
     Ok(body)

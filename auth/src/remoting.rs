@@ -1,0 +1,121 @@
+//! Puts the guard in front of remoting handlers.
+
+mod rules;
+
+use std::net::SocketAddr;
+
+use mq_protocol::signature::{ACCESS_KEY_FIELD, SIGNATURE_FIELD};
+use mq_remoting::{Frame, Rejection, request, response};
+use serde_json::Value;
+
+use crate::{AuditedChange, Caller, Class, Denial, DenialKind, Guard, Requirement};
+
+/// A larger body is left out of the audit log.
+const LOGGED_BODY_MAX: usize = 1 << 20;
+
+/// A request that the guard has allowed.
+#[derive(Debug)]
+pub struct Admitted {
+    /// The sender.
+    pub caller: Caller,
+    operation: &'static str,
+    /// Set for a long poll.
+    revocable: Option<Requirement>,
+    change: Option<AuditedChange>,
+}
+
+/// Authenticates and authorizes a request.
+pub fn admit(guard: &Guard, request: &Frame, address: SocketAddr) -> Result<Admitted, Denial> {
+    let name = request.optional_text(ACCESS_KEY_FIELD).unwrap_or_default();
+    let caller =
+        guard.authenticate(name, Some(address), |key| key.verifies_fields(&request.fields, &request.body));
+    let (class, operation) = (rules::class(request.code), operation(request.code));
+    // A body is parsed only for a caller who is known.
+    let requirement = caller.user().and_then(|_| rules::requirement(request)).unwrap_or(Requirement::SUPER);
+    let is_route = matches!(request.code, request::GET_ROUTEINFO_BY_TOPIC | request::GET_BROKER_CLUSTER_INFO);
+    if !(is_route && guard.public_routes) {
+        guard.authorize(&caller, operation, &requirement)?;
+    }
+    let change =
+        (class == Class::Change).then(|| AuditedChange::new(caller.clone(), operation, describe(request)));
+    Ok(Admitted { caller, operation, revocable: (class == Class::Waiting).then_some(requirement), change })
+}
+
+impl Admitted {
+    /// Completes when the request is a long poll whose permission has been revoked.
+    pub async fn revoked(&self, guard: &Guard) -> Denial {
+        match &self.revocable {
+            Some(requirement) => guard.revoked(&self.caller, self.operation, requirement).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Writes the audit line, if the request was an administrative change.
+    pub fn finish(self, response: &Frame) {
+        if let Some(change) = self.change {
+            change.finish(response.code == response::SUCCESS, response.code);
+        }
+    }
+}
+
+/// Admits a request that does not wait for messages, and serves it with `handler`.
+pub async fn serve(
+    guard: &Guard,
+    request: &Frame,
+    address: SocketAddr,
+    handler: impl Future<Output = Frame>,
+) -> Frame {
+    match admit(guard, request, address) {
+        Ok(admitted) => {
+            let response = handler.await;
+            admitted.finish(&response);
+            response
+        }
+        Err(denial) => Rejection::from(denial).into(),
+    }
+}
+
+impl From<Denial> for Rejection {
+    fn from(denial: Denial) -> Self {
+        let code = match denial.kind {
+            DenialKind::Unauthenticated | DenialKind::Forbidden => response::NO_PERMISSION,
+            DenialKind::Unavailable => response::SERVICE_NOT_AVAILABLE,
+        };
+        Self::new(code, denial.message)
+    }
+}
+
+/// Returns the name of a request code.
+pub fn operation(code: i32) -> &'static str {
+    request::ALL.iter().find(|(known, _)| *known == code).map_or("unknown request code", |(_, name)| name)
+}
+
+/// Returns the fields and the JSON body of a change, without credentials and the values of the key-value store.
+fn describe(request: &Frame) -> String {
+    let is_secret = |name: &str| {
+        [ACCESS_KEY_FIELD, SIGNATURE_FIELD, "SecurityToken", "password", "value"]
+            .iter()
+            .any(|secret| secret.eq_ignore_ascii_case(name))
+    };
+    let body = Some(request).filter(|request| request.body.len() <= LOGGED_BODY_MAX);
+    let mut all: serde_json::Map<_, _> = body.and_then(|request| request.json().ok()).unwrap_or_default();
+    for (name, value) in &request.fields {
+        all.insert(format!("header.{name}"), Value::from(value.as_str()));
+    }
+    all.retain(|name, _| !is_secret(name.trim_start_matches("header.")));
+    Value::Object(all).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn description_of_a_change_has_no_secret() {
+        let request =
+            Frame::request(request::AUTH_CREATE_USER).with("username", "a").with(SIGNATURE_FIELD, "s");
+        let request = request.with_body(r#"{"userType":"Super","Password":"hunter2"}"#);
+        assert_eq!(describe(&request), r#"{"header.username":"a","userType":"Super"}"#);
+        assert_eq!(describe(&request.with_body("password=hunter2")), r#"{"header.username":"a"}"#);
+    }
+}
