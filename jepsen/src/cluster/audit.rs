@@ -11,7 +11,9 @@ use crate::history::Recorder;
 use crate::history::record::{Fault, Payload, Role};
 
 /// A user that does not exist.
-const INTRUDER: &str = "jepsen-intruder";
+const INTRUDER: &str = "intruder";
+/// Nodes log only the start of an unknown access key.
+const INTRUDER_IN_LOG: &str = "user=\"intr";
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -29,7 +31,7 @@ impl Audit {
                 let served = security::is_served(&intruder, node, address).await;
                 ensure!(served != Ok(true), "{node} serves the unknown user {INTRUDER}");
                 let log = read_log(cluster, node)?;
-                if log.lines().any(|line| is_denial(line) && line.contains(INTRUDER)) {
+                if log.lines().any(|line| is_denial(line) && line.contains(INTRUDER_IN_LOG)) {
                     lengths.insert(node.clone(), log.rfind('\n').unwrap_or(0));
                     break;
                 }
@@ -48,7 +50,7 @@ impl Cluster {
         for (node, begin) in &self.audit.0 {
             let log = read_log(self, node)?;
             let log = log.get(*begin..).with_context(|| format!("the log of {node} was truncated"))?;
-            let first = log.lines().find(|line| is_denial(line) && !line.contains(INTRUDER));
+            let first = log.lines().find(|line| is_denial(line) && !line.contains(INTRUDER_IN_LOG));
             denials.extend(first.map(|line| (node.clone(), line.to_owned())));
         }
         Ok(denials)
@@ -71,5 +73,5 @@ fn read_log(cluster: &Cluster, node: &str) -> anyhow::Result<String> {
 }
 
 fn is_denial(line: &str) -> bool {
-    line.contains("audit") && line.contains("denied")
+    line.contains(" audit: denied ")
 }
