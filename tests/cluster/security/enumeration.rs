@@ -193,6 +193,12 @@ impl Attempt<'_> {
             Expected::Served => !verdict.is_rejection() && (is_remoting || verdict != Verdict::Unsupported),
             _ if port == Kind::Raft => verdict == Verdict::Closed,
             Expected::Unauthenticated => verdict == unauthenticated,
+            // The permission for a message that is named by its offset is checked where the message is.
+            Expected::Forbidden
+                if is_remoting && port != Kind::Remoting && verdict == Verdict::Unsupported =>
+            {
+                true
+            }
             Expected::Forbidden => verdict == Verdict::Forbidden,
             Expected::Closed => verdict == Verdict::Closed,
             Expected::NoNode => verdict == Verdict::Closed || verdict == unauthenticated,

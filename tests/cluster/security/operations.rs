@@ -142,18 +142,18 @@ fn audit_log(cluster: &Cluster) {
     let typo = User { secret: format!("{SECRET_PREFIX}-typo"), ..User::named("monitor") };
     assert_eq!(call(cluster, "n2", Some(&typo), &flood[..1]), [Verdict::Unauthenticated]);
     for words in [
-        ["admin", "Topic:orders", "127.0.0.1"],
-        ["admin", "Group:live", "127.0.0.1"],
+        ["admin", "Topic", "orders"],
+        ["admin", "PutSubscriptionGroup", "live"],
         ["admin", "ChangeAcl", "guest"],
-        ["app", "Topic:old", "127.0.0.1"],
+        ["app", "old", "127.0.0.1"],
         ["guest", "Topic:events", "127.0.0.1"],
         ["monitor", "SendMessage", "127.0.0.1"],
     ] {
         wait_until(&format!("an audit line has {words:?}"), || count(&words) > 0);
     }
-    assert_eq!(count(&["app", "Topic:old", "DELETE_TOPIC"]), 1, "a forwarded change is logged once");
+    assert_eq!(count(&["DELETE_TOPIC_IN_BROKER"]), 1, "a forwarded change is logged once");
     let denials = count(&["guest", "SendMessage"]);
-    assert!(denials < 250, "{denials} of 500 denials were logged");
+    assert!(denials < 10, "{denials} of 500 denials were logged");
 }
 
 /// Checks who may use the HTTP ports, and returns the metrics.

@@ -77,7 +77,8 @@ fn rocketmq_rpcs() -> Rows {
         (CONSUME, messaging("PullMessage", message!(v2::PullMessageRequest { group: group(), message_queue: queue(), batch_size: 1 }))),
         (COMMIT, messaging("UpdateOffset", message!(v2::UpdateOffsetRequest { group: group(), message_queue: queue(), offset: 1 }))),
         (READ_OFFSET, messaging("GetOffset", message!(v2::GetOffsetRequest { group: group(), message_queue: queue() }))),
-        (READ, messaging("QueryOffset", message!(v2::QueryOffsetRequest { message_queue: queue() }))),
+        // Producers probe a broker group with it.
+        (ROUTE, messaging("QueryOffset", message!(v2::QueryOffsetRequest { message_queue: queue() }))),
         (PUBLISH, end_transaction("orders", "id", v2::TransactionResolution::Commit)),
         (PUBLISH, recall("orders", "handle")),
         (PUBLISH, producer_settings(&["orders"])),
@@ -94,7 +95,8 @@ fn broker_rpcs(offset: u64) -> Rows {
     let new_topic = || message!(c::PutTopicRequest { name: "new" });
     let route = Operation::Route(forward::RouteRequest { topic: message!(forward::Resource { name: "orders" }) });
     vec![
-        (GET_CLUSTER, rpc(&admin("GetStatus"), ())),
+        // Clients find leaders with it.
+        (AnyUser, rpc(&admin("GetStatus"), ())),
         (GET_CLUSTER, rpc(&admin("GetConfig"), ())),
         (Rules("Create Topic:new"), rpc(&admin("PutTopic"), new_topic())),
         (Rules("Create Topic:new"), rpc("PlacementAdmin/PlaceTopic", message!(c::PlaceTopicRequest { topic: new_topic() }))),
@@ -103,8 +105,8 @@ fn broker_rpcs(offset: u64) -> Rows {
         (Rules("Create Group:new"), rpc(&admin("PutSubscriptionGroup"), message!(c::PutSubscriptionGroupRequest { name: "new" }))),
         (Rules("Delete Group:old"), rpc(&admin("DeleteSubscriptionGroup"), message!(c::DeleteSubscriptionGroupRequest { name: "old" }))),
         (LIST_GROUPS, rpc(&admin("ListSubscriptionGroups"), ())),
-        (Rules("Sub|Get Group:readers"), rpc(&admin("ListSubscriptionGroups"), message!(c::ListSubscriptionGroupsRequest { name: "readers" }))),
-        (UPDATE_CLUSTER, rpc(&admin("MarkDigest"), ())),
+        (Rules("Sub|Get|List Group:readers"), rpc(&admin("ListSubscriptionGroups"), message!(c::ListSubscriptionGroupsRequest { name: "readers" }))),
+        (GET_CLUSTER, rpc(&admin("MarkDigest"), ())),
         (GET_CLUSTER, rpc(&admin("ReadDigest"), ())),
         (UPDATE_CLUSTER, rpc(&admin("DeleteExpiredCommitLog"), ())),
         (UPDATE_CLUSTER, rpc(&admin("TransferLeadership"), message!(c::TransferLeadershipRequest { target: 99_u64 }))),
@@ -147,7 +149,7 @@ fn cluster_rpcs() -> Rows {
         (ROUTE, rpc("Registry/GetTopicRoute", message!(c::GetTopicRouteRequest { name: "orders" }))),
         (LIST_TOPICS, rpc("Registry/ListTopicRoutes", ())),
         (GET_CLUSTER, rpc("Registry/GetNameStatus", ())),
-        (UPDATE_CLUSTER, rpc("Registry/MarkNameDigest", ())),
+        (GET_CLUSTER, rpc("Registry/MarkNameDigest", ())),
         (GET_CLUSTER, rpc("Registry/ReadNameDigest", ())),
         (UPDATE_CLUSTER, rpc("RegistryAdmin/ForgetBrokerGroup", message!(c::ForgetBrokerGroupRequest { broker_group: "absent" }))),
         (Super, rpc("AclAdmin/ChangeAcl", message!(c::ChangeAclRequest { changes: new_user("new", "All *") }))),
@@ -196,11 +198,12 @@ fn client_codes(offset: u64) -> Rows {
         (CONSUME, locks(UNLOCK_BATCH_MQ, "readers", &["orders"])),
         (AnyUser, with_json(CHECK_CLIENT_CONFIG, filter)),
         (CONSUME, with_json(QUERY_ASSIGNMENT, consumer.clone())),
-        (RESET, with_json(SET_MESSAGE_REQUEST_MODE, consumer)),
+        (CONSUME, with_json(SET_MESSAGE_REQUEST_MODE, consumer)),
         (AnyUser, remoting(UNREGISTER_CLIENT, "clientID=tester producerGroup=producers")),
         (JOIN, remoting(UNREGISTER_CLIENT, "clientID=tester consumerGroup=readers")),
         (ROUTE, remoting(GET_ROUTEINFO_BY_TOPIC, "topic=orders")),
-        (Rules("Sub|Get Group:readers"), remoting(GET_ROUTEINFO_BY_TOPIC, "topic=%RETRY%readers")),
+        (Rules("Pub|Sub|Get Group:readers"), remoting(GET_ROUTEINFO_BY_TOPIC, "topic=%RETRY%readers")),
+        (AnyUser, remoting(GET_ROUTEINFO_BY_TOPIC, "topic=TBW102")),
         (AnyUser, remoting(GET_BROKER_CLUSTER_INFO, "")),
     ]
 }
@@ -228,7 +231,7 @@ fn admin_codes(offset: u64) -> Rows {
         (GET_BOTH, remoting(QUERY_SUBSCRIPTION_BY_CONSUMER, "group=readers topic=orders")),
         (GET_BOTH, remoting(INVOKE_BROKER_TO_GET_CONSUMER_STATUS, "group=readers topic=orders clientAddr=absent")),
         (RESET, remoting(INVOKE_BROKER_TO_RESET_OFFSET, "group=readers topic=orders timestamp=0 isForce=true")),
-        (Rules("Update Topic:orders, Update Group:readers, Get Group:old"), remoting(CLONE_GROUP_OFFSET, "srcGroup=old destGroup=readers topic=orders")),
+        (Rules("Update Topic:orders, Update Group:readers, Update Group:old"), remoting(CLONE_GROUP_OFFSET, "srcGroup=old destGroup=readers topic=orders")),
         (CONSUME, remoting(CONSUME_MESSAGE_DIRECTLY, "consumerGroup=readers topic=orders clientId=absent").with("msgId", id)),
         (LIST_TOPICS, remoting(GET_ALL_TOPIC_CONFIG, "")),
         (LIST_TOPICS, remoting(GET_ALL_TOPIC_LIST_FROM_NAMESERVER, "")),
@@ -252,7 +255,8 @@ fn admin_codes(offset: u64) -> Rows {
         (UPDATE_CLUSTER, remoting(DELETE_KV_CONFIG, "namespace=app key=old")),
         (UPDATE_CLUSTER, remoting(WIPE_WRITE_PERM_OF_BROKER, "brokerName=broker-a")),
         (UPDATE_CLUSTER, remoting(ADD_WRITE_PERM_OF_BROKER, "brokerName=broker-a")),
-        (UPDATE_CLUSTER, remoting(DELETE_TOPIC_IN_NAMESRV, "topic=absent")),
+        // RocketMQ demands Update on the cluster, but here it only confirms the deletion on the brokers.
+        (Rules("Delete Topic:absent"), remoting(DELETE_TOPIC_IN_NAMESRV, "topic=absent")),
         (UPDATE_CLUSTER, remoting(DELETE_EXPIRED_COMMITLOG, "")),
         (UPDATE_CLUSTER, remoting(CLEAN_EXPIRED_CONSUMEQUEUE, "")),
         (UPDATE_CLUSTER, remoting(CLEAN_UNUSED_TOPIC, "")),

@@ -44,6 +44,17 @@ pub async fn check(cluster: &Cluster) {
         wrong.extend(trial.wrong.iter().map(|case| format!("{node}: {case}")));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    // The guard and the handler must agree on the namespace.
+    cluster.admin("topic create --topic unrelated").run();
+    let query = messaging("QueryRoute", message!(v2::QueryRouteRequest { topic: resource("unrelated") }));
+    for node in ["b1", "n1"] {
+        let mut connection = Connection::new(&Transport::tls(cluster), &cluster.address(node, "api"));
+        let reply = connection
+            .call(Some(&User::named("tenant")), &query.clone().with(headers::NAMESPACE, "mine"))
+            .await;
+        assert_eq!(reply.verdict, Verdict::Failed, "{node} returned a route from another namespace");
+    }
 }
 
 /// The requests to one broker. It collects the wrong responses, so that a run reports all of them.
@@ -172,6 +183,9 @@ impl Trial {
         }
         let within = |namespace, request: Request| request.with(headers::NAMESPACE, namespace);
         self.allowed("own namespace", within("mine", send_normal("secret"))).await;
+        for request in [send_normal("secret"), producer_settings(&["secret"]), recall("secret", "handle")] {
+            self.fails("invalid namespace", within("mine%x", request)).await;
+        }
         let requests = [send_normal("own"), producer_settings(&["own"]), receive("own", "own", 0)];
         for request in requests.into_iter().chain([receive("own", "%RETRY%own", 0)]) {
             self.forbidden("another namespace", within("theirs", request)).await;
