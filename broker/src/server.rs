@@ -23,7 +23,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use self::ports::{Listeners, Ports};
-use crate::cluster::{admin, registration};
+use crate::cluster::{acl, admin, registration};
 use crate::config::{Config, ConfigError};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
@@ -117,6 +117,8 @@ impl Broker {
 
         let tasks = Tasks::new(shutdown);
         let headroom = Arc::new(Headroom::new(&config.data, config.disk.headroom_bytes));
+        // The copy of the users must not use up the headroom.
+        let plain_fs = Arc::clone(&deps.fs);
         deps.fs = Arc::new(HeadroomFs { inner: deps.fs, headroom: Arc::clone(&headroom) });
         let disk = Arc::new(DiskMonitor::new(config.disk.refuse_percent, headroom));
         disk.measure(&config.data);
@@ -126,6 +128,15 @@ impl Broker {
         let services = Arc::new(Services::new(&config, &deps, disk, tasks.clone(), tls));
         services.service.metrics.open_files_max(connections.files);
         services.spawn_routing_tasks();
+        let BrokerService { guard, cluster, .. } = &*services.service;
+        acl::sync::start(
+            Arc::clone(guard),
+            Arc::clone(&cluster.name_servers),
+            plain_fs,
+            config.data.clone(),
+            &tasks,
+        )
+        .await;
         let (started, leaving) = (CancellationToken::new(), tasks.token().child_token());
         ports.publish(&services.service, &leaving);
         let listeners = ports.serve(&services.admin, connections, &started);

@@ -29,7 +29,7 @@ use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
 use crate::node::Node;
-use crate::{background, state_machine, sweep};
+use crate::{acl, background, state_machine, sweep};
 
 const TASKS_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -120,7 +120,7 @@ impl NameServer {
     pub async fn start(config: &Config, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
         let connections = connections(config)?;
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
-        crate::acl::protect_directory(deps.fs.as_ref(), &config.group().dir)?;
+        acl::protect_directory(deps.fs.as_ref(), &config.group().dir)?;
         let own = config.name.members.iter().find(|member| member.node == config.node);
         let host = own.and_then(|own| Some(own.api.rsplit_once(':')?.0.to_owned()));
         let tls = Tls::load(&config.tls, &config.node_tls, deps.fs.as_ref(), &config.data, host.as_slice())?;
@@ -168,6 +168,7 @@ impl NameServer {
         let tasks = Tasks::new(Shutdown::new());
         tasks.spawn("contact", OnError::Log, background::contact(node.clone(), tasks.token()));
         tasks.spawn("expiry", OnError::Log, background::expiry(node.clone(), tasks.token()));
+        tasks.spawn("users and rules", OnError::Log, acl::install::run(node.clone(), tasks.token()));
         tasks.spawn("sweep", OnError::Log, sweep::run(node.clone(), tasks.token()));
         tasks.spawn("TLS files", OnError::Log, node.tls.clone().keep_reloading(tasks.token()));
         node.raft.set_capacity_check(space.clone());

@@ -1,5 +1,6 @@
 //! Outgoing RPC: forwarding to leaders, the route cache and registration with the name servers.
 
+pub(crate) mod acl;
 pub(crate) mod admin;
 pub(crate) mod availability;
 pub(crate) mod convert;

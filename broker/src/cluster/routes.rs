@@ -8,11 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{
-    AdminResult, BrokerGroupInfo, ChangeKvResponse, GetClusterRequest, GetClusterResponse, GetKvResponse,
-    GetTopicRouteRequest, GetTopicRouteResponse, ListKvResponse, ListTopicRoutesRequest,
-    ListTopicRoutesResponse, MemberStatus, ReportResponse, TopicInfo, TopicRoute, TopicRouteGroup,
+    AdminResult, BrokerGroupInfo, ChangeAclResponse, ChangeKvResponse, GetAclTableResponse,
+    GetClusterRequest, GetClusterResponse, GetKvResponse, GetTopicRouteRequest, GetTopicRouteResponse,
+    ListKvResponse, ListTopicRoutesRequest, ListTopicRoutesResponse, ListUsersResponse, MemberStatus,
+    ReportResponse, TopicInfo, TopicRoute, TopicRouteGroup,
 };
 use mq_raft::{LeaderInfo, Leadership};
 use mq_runtime::addresses::Addresses;
@@ -34,6 +37,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_REFRESH_DELAY: Duration = Duration::from_millis(200);
 /// The time that one name server has to respond before the next is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
+/// In a race, the head start of each name server over the next.
+const RACE_STAGGER: Duration = Duration::from_millis(250);
+/// In a race, the pause between two attempts at one name server.
+const RACE_BACKOFF: Duration = Duration::from_millis(500);
 /// The timeout for looking up one topic, across all name servers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The same while the name servers are known to be unreachable.
@@ -79,6 +86,9 @@ impl_registry_response! {
     GetClusterResponse, name_servers;
     GetTopicRouteResponse;
     ListTopicRoutesResponse;
+    ChangeAclResponse;
+    GetAclTableResponse;
+    ListUsersResponse;
     ChangeKvResponse;
     GetKvResponse;
     ListKvResponse;
@@ -165,6 +175,54 @@ impl NameServers {
             }
         }
         Err(errors.join(", "))
+    }
+
+    /// Sends a request that is safe to duplicate, and returns the first response that a retry would not change.
+    /// Attempts overlap instead of timing out, so a hung server costs little and a large response has time to arrive.
+    /// The error lists the last failure at each address.
+    pub(super) async fn race<T, F>(&self, deadline: Instant, send: impl Fn(Channel) -> F) -> Result<T, String>
+    where
+        T: RegistryResponse,
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let (first, addresses) = (*self.preferred.lock(), self.addresses.all());
+        let attempt = |index: usize, delay| {
+            let (address, send) = (&addresses[index], &send);
+            async move {
+                tokio::time::sleep(delay).await;
+                let Ok(channel) = self.forward.channel(address) else {
+                    return (index, Err("invalid address".to_owned()));
+                };
+                let response = send(channel).await.map_err(|status| status.message().to_owned());
+                (index, response.and_then(|response| unless_transient(response.into_inner())))
+            }
+        };
+        let order = (0..addresses.len()).map(|step| (first + step) % addresses.len());
+        let mut attempts: FuturesUnordered<_> =
+            order.zip(0..).map(|(index, step)| attempt(index, RACE_STAGGER * step)).collect();
+        let mut errors = vec!["timed out".to_owned(); addresses.len()];
+        while let Ok(Some((index, outcome))) = tokio::time::timeout_at(deadline.into(), attempts.next()).await
+        {
+            match outcome {
+                Ok(response) => {
+                    *self.preferred.lock() = index;
+                    return Ok(response);
+                }
+                Err(error) => errors[index] = error,
+            }
+            attempts.push(attempt(index, RACE_BACKOFF));
+        }
+        let errors = addresses.iter().zip(errors).map(|(address, error)| format!("{address} ({error})"));
+        Err(errors.collect::<Vec<_>>().join(", "))
+    }
+}
+
+fn unless_transient<T: RegistryResponse>(response: T) -> Result<T, String> {
+    match response.result() {
+        Some(result) if result.code >= 50_000 || result.code == ErrorCode::TooManyRequests as i32 => {
+            Err(result.message.clone())
+        }
+        _ => Ok(response),
     }
 }
 

@@ -6,6 +6,7 @@
 //! - A request whose id is remembered is not applied again, so a late copy cannot undo a later change.
 
 mod draft;
+pub(crate) mod install;
 mod validate;
 
 use std::collections::BTreeMap;

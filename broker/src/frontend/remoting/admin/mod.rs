@@ -3,6 +3,7 @@
 //! A setting that the broker cannot honour is rejected, unless it has RocketMQ's default value or has no effect in
 //! RocketMQ either. Topics and consumer groups with a namespace have no name in this protocol and are not listed.
 
+mod acl;
 mod clients;
 mod groups;
 mod messages;
@@ -45,6 +46,7 @@ pub(super) async fn receive(call: &Call) -> Result<Frame> {
                 None => call.on_leader().await,
             }
         }
+        code::AUTH_CREATE_USER..=code::AUTH_LIST_ACL => check_size(acl::receive(call).await?),
         _ => call.on_leader().await,
     }
 }
@@ -92,6 +94,10 @@ pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         code::CLEAN_EXPIRED_CONSUMEQUEUE | code::CLEAN_UNUSED_TOPIC => Ok(Frame::ok()),
         other => Err(unsupported(other).into()),
     }?;
+    check_size(response)
+}
+
+fn check_size(response: Frame) -> Result<Frame> {
     let bytes = response.body.len();
     if bytes > BODY_BYTES_MAX {
         let text =
@@ -108,6 +114,8 @@ fn unsupported(request: i32) -> Rejection {
         code::QUERY_CONSUME_QUEUE => "; use queryMsgByOffset or printMsgByQueue",
         code::RESUME_CHECK_HALF_MESSAGE => "; an expired transaction cannot be resumed",
         code::POP_MESSAGE..=200_199 => "; POP is available to gRPC clients only",
+        // RocketMQ 4's plain ACL.
+        50..=54 => "; use RocketMQ 5's createUser and createAcl, or importAcl of RaftMQ's mqadmin",
         // Replication state, epochs and the controller.
         906..=908 | 1_001..=1_011 => "; Raft replaces it, see RaftMQ's mqadmin status",
         code::PUT_KV_CONFIG..=code::GET_BROKER_CLUSTER_INFO => "; this is a broker, not a name server",
