@@ -21,6 +21,7 @@ SERVERS = {"Broker": ("broker", "b"), "Name server": ("namesrv", "n")}
 CONNECTION_LABELS = "cluster consumer_group language node_id node_type protocol_type version"
 # Type and labels of the metrics that mqadmin's traffic on a healthy cluster leaves empty. All others must have samples.
 CONDITIONAL_METRICS = {
+    "raftmq_acl_age_seconds": ("gauge", ""),
     "raftmq_contradicting_filters": ("gauge", "consumer_group group topic"),
     "raftmq_name_witness_log_bytes": ("gauge", "group"),
     "raftmq_repeats": ("counter", "group"),
@@ -174,8 +175,10 @@ def metrics_page(directory: Path, admin: list[str]) -> list[str]:
         ),
     ]
     for title, (crate, node_prefix) in SERVERS.items():
-        source = sources(crate)
+        source = sources(crate) + sources("auth")
         registered = set(re.findall(r'"((?:raftmq|rocketmq)_\w+)",', source))
+        if crate != "broker":
+            registered.remove("raftmq_acl_age_seconds")
         deadline = time.monotonic() + 60
         while True:
             run(*admin, "send", "--topic", "reference", "--body", "hello")
