@@ -138,7 +138,7 @@ def configuration_page(admin: list[str]) -> list[str]:
         ),
     ]
     for title, (crate, _) in SERVERS.items():
-        rows = list(settings([sources(name) for name in (crate, "node", "raft", "runtime")], "Config"))
+        rows = list(settings([sources(name) for name in (crate, "auth", "node", "raft", "runtime")], "Config"))
         if crate == "broker":
             # Guards the source parser: it must find every key that a running broker reports.
             config = json.loads(run(*admin, "getBrokerConfig", "--json"))[0]["toml"]

@@ -45,9 +45,11 @@ impl Metrics {
             self.revision.clone(),
         );
         if has_age {
-            let help =
-                "Time since the name servers last confirmed this node's users and rules, or since its start";
-            registry.register("raftmq_acl_age_seconds", help, self.age.clone());
+            registry.register(
+                "raftmq_acl_age_seconds",
+                "Time since the name servers last confirmed this node's users and rules, or since its start",
+                self.age.clone(),
+            );
         }
     }
 }
