@@ -27,7 +27,7 @@ fn every_rpc_and_request_code_has_a_row() {
 fn every_request_needs_its_permission_on_every_port() {
     // With the VIP channel, the broker group has ports of its own and the API port belongs to none.
     let cluster = Cluster::builder().secure().set("remoting.vip_channel", "true").start();
-    create(&cluster, &["orders", "old"], &["readers", "old"]);
+    create(&cluster, &["orders", "old"], &["readers", "receivers", "old"]);
     cluster.admin("updateKvConfig --namespace app --key old --value 1").run();
     let (ports, transports) = (ports(&cluster), transports(&cluster));
     block_on(async {
@@ -199,6 +199,7 @@ impl Attempt<'_> {
             {
                 true
             }
+            Expected::Forbidden if port == Kind::NameApi && verdict == Verdict::NotImplemented => true,
             Expected::Forbidden => verdict == Verdict::Forbidden,
             Expected::Closed => verdict == Verdict::Closed,
             Expected::NoNode => verdict == Verdict::Closed || verdict == unauthenticated,
@@ -249,7 +250,7 @@ struct Users(BTreeMap<String, String>);
 impl Users {
     fn changes(&self) -> Vec<AclChange> {
         let named = self.0.iter().map(|(rules, name)| (name.as_str(), rules.as_str()));
-        let fixed = [("root", ""), ("disabled", "All *"), ("old", "Get Topic:old")];
+        let fixed = [("root", ""), ("disabled", "All *"), ("old", "Get Topic:old"), ("doomed", "")];
         let mut changes: Vec<_> =
             named.chain(fixed).flat_map(|(name, rules)| new_user(name, rules)).collect();
         for (name, disabled) in [("root", false), ("disabled", true)] {

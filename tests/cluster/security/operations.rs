@@ -13,8 +13,9 @@ use super::{apply, create, leader_and_follower, new_user};
 #[test]
 fn certificates_audit_log_secrets_and_name_server_outage() {
     let cluster = Cluster::builder().secure().start();
-    create(&cluster, &["orders", "events", "old"], &["live", "readers"]);
-    let app = new_user("app", "Pub|Sub Topic:events, Sub Group:readers, Delete Topic:old");
+    create(&cluster, &["orders", "events", "old"], &["live", "readers", "receivers"]);
+    let app =
+        new_user("app", "Pub|Sub Topic:events, Sub Group:readers, Sub Group:receivers, Delete Topic:old");
     block_on(apply(
         &cluster,
         [app, new_user("monitor", "Get Cluster:local"), new_user("guest", "")].concat(),
@@ -213,7 +214,7 @@ fn name_server_outage(cluster: &Cluster) {
         [
             send_normal("events"),
             send_v2("events", ""),
-            receive("readers", "events", 5),
+            receive("receivers", "events", 5),
             pull(PULL_MESSAGE, "readers", "events"),
         ]
     };

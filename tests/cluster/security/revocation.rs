@@ -49,7 +49,7 @@ fn probes(cluster: &Cluster) -> Vec<Probe> {
         let poll =
             pull(PULL_MESSAGE, "waiting", "empty").with("sysFlag", 6).with("suspendTimeoutMillis", 20_000);
         add(&node, "api", false, poll);
-        add(&node, "client", false, receive("waiting", "empty", 20));
+        add(&node, "client", false, receive("receivers", "empty", 20));
         add(&node, "client", false, consumer_settings("waiting", &["empty"]));
         add(&node, "client", true, send_normal("busy"));
         add(&node, "api", true, send_v2("busy", ""));
@@ -62,7 +62,7 @@ fn probes(cluster: &Cluster) -> Vec<Probe> {
 }
 
 pub async fn check(cluster: &Cluster) {
-    create(cluster, &["empty", "busy"], &["waiting"]);
+    create(cluster, &["empty", "busy"], &["waiting", "receivers"]);
     let revocations = [
         change("rules-deleted", Change::DeleteRules(DeleteRules::default())),
         change("disabled", Change::UpdateUser(message!(UpdateUser { disabled: true }))),
@@ -72,7 +72,7 @@ pub async fn check(cluster: &Cluster) {
         ),
         change("deleted", Change::DeleteUser(DeleteUser {})),
     ];
-    let rules = "Sub Topic:empty, Sub Group:waiting, Pub Topic:busy, Get Cluster:local";
+    let rules = "Sub Topic:empty, Sub Group:waiting, Sub Group:receivers, Pub Topic:busy, Get Cluster:local";
     let names = revocations.iter().map(|revocation| revocation.user.as_str());
     apply(cluster, names.clone().chain(["unaffected"]).flat_map(|name| new_user(name, rules)).collect())
         .await;

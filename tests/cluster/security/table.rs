@@ -70,7 +70,8 @@ fn rocketmq_rpcs() -> Rows {
         (JOIN, messaging("Heartbeat", message!(v2::HeartbeatRequest { group: group(), client_type: v2::ClientType::PushConsumer }))),
         (PUBLISH, send_normal("orders")),
         (CONSUME, messaging("QueryAssignment", message!(v2::QueryAssignmentRequest { topic: topic(), group: group() }))),
-        (CONSUME, receive("readers", "orders", 0)),
+        // A group cannot receive from a topic that it also pulls.
+        (Rules("Sub Topic:orders, Sub Group:receivers"), receive("receivers", "orders", 0)),
         (CONSUME, ack("readers", "orders", "handle")),
         (CONSUME, dead_letter("readers", "orders", "handle")),
         (CONSUME, change_invisible("readers", "orders", "handle")),
@@ -231,8 +232,9 @@ fn admin_codes(offset: u64) -> Rows {
         (GET_BOTH, remoting(QUERY_SUBSCRIPTION_BY_CONSUMER, "group=readers topic=orders")),
         (GET_BOTH, remoting(INVOKE_BROKER_TO_GET_CONSUMER_STATUS, "group=readers topic=orders clientAddr=absent")),
         (RESET, remoting(INVOKE_BROKER_TO_RESET_OFFSET, "group=readers topic=orders timestamp=0 isForce=true")),
+        (Rules("Update Topic:*, Update Group:readers, Update Group:old"), remoting(CLONE_GROUP_OFFSET, "srcGroup=old destGroup=readers")),
         (Rules("Update Topic:orders, Update Group:readers, Update Group:old"), remoting(CLONE_GROUP_OFFSET, "srcGroup=old destGroup=readers topic=orders")),
-        (CONSUME, remoting(CONSUME_MESSAGE_DIRECTLY, "consumerGroup=readers topic=orders clientId=absent").with("msgId", id)),
+        (Rules("Sub|Get Topic:orders, Sub Group:readers"), remoting(CONSUME_MESSAGE_DIRECTLY, "consumerGroup=readers topic=orders clientId=absent").with("msgId", id)),
         (LIST_TOPICS, remoting(GET_ALL_TOPIC_CONFIG, "")),
         (LIST_TOPICS, remoting(GET_ALL_TOPIC_LIST_FROM_NAMESERVER, "")),
         (LIST_TOPICS, remoting(GET_TOPICS_BY_CLUSTER, "cluster=local")),
@@ -265,12 +267,13 @@ fn admin_codes(offset: u64) -> Rows {
 
 #[rustfmt::skip]
 fn other_codes() -> Rows {
-    let user = json!({ "username": "new", "password": super::wire::SECRET_PREFIX, "userType": "Super" });
+    // These report any failure with the code of a denial, so each must succeed however often it is repeated.
+    let user = json!({ "username": "made", "password": super::wire::SECRET_PREFIX, "userType": "Super" });
     let entry = json!({ "resource": "*", "actions": ["All"], "decision": "Allow" });
     let acl = json!({ "subject": "User:old", "policies": [{ "entries": [entry] }] });
     let mut rows = vec![
-        (Super, with_json(AUTH_CREATE_USER, user.clone()).with("username", "new")),
-        (Super, with_json(AUTH_UPDATE_USER, user).with("username", "new")),
+        (Super, with_json(AUTH_CREATE_USER, user.clone()).with("username", "made")),
+        (Super, with_json(AUTH_UPDATE_USER, user).with("username", "made")),
         (Super, remoting(AUTH_GET_USER, "username=old")),
         (Super, remoting(AUTH_LIST_USER, "")),
         (Super, with_json(AUTH_CREATE_ACL, acl.clone()).with("subject", "User:old")),
@@ -278,7 +281,7 @@ fn other_codes() -> Rows {
         (Super, remoting(AUTH_GET_ACL, "subject=User:old")),
         (Super, remoting(AUTH_LIST_ACL, "")),
         (Super, remoting(AUTH_DELETE_ACL, "subject=User:old")),
-        (Super, remoting(AUTH_DELETE_USER, "username=old")),
+        (Super, remoting(AUTH_DELETE_USER, "username=doomed")),
     ];
     let unserved = [
         // Servers send these to clients.

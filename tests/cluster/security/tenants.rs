@@ -19,12 +19,12 @@ use super::{apply, create, leader_and_follower, new_user};
 const OFFICE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 pub async fn check(cluster: &Cluster) {
-    create(cluster, &["own", "secret", "%RETRY%own", "%RETRY%others", "%DLQ%others"], &["own", "others"]);
+    create(cluster, &["own", "secret"], &["own", "others", "receivers"]);
     cluster.admin("topic create --namespace theirs --topic own").run();
     cluster.admin("topic create --namespace mine --topic secret").run();
     let users = [
         new_user("tenant", "All Topic:own, All Group:own, All Topic:mine%*"),
-        new_user("office", &format!("All Topic:own {OFFICE}, All Group:own {OFFICE}")),
+        new_user("office", &format!("All Topic:own {OFFICE}, All Group:* {OFFICE}")),
     ];
     apply(cluster, users.concat()).await;
     let mut wrong = Vec::new();
@@ -127,7 +127,7 @@ impl Trial {
         let view = remoting(VIEW_MESSAGE_BY_ID, "topic=own").with("offset", offset);
         let requests = [send_normal("own"), pose_as_node(send_normal("own")), send_v2("own", ""), view];
         for request in
-            requests.into_iter().chain([pull(PULL_MESSAGE, "own", "own"), receive("own", "own", 1)])
+            requests.into_iter().chain([pull(PULL_MESSAGE, "own", "own"), receive("receivers", "own", 1)])
         {
             let reply = office.call(Some(&user), &request).await;
             self.expect("from the allowed address", &request, &reply, reply.verdict == Verdict::Succeeded);

@@ -203,6 +203,8 @@ pub enum Verdict {
     Succeeded,
     /// Any error but those below.
     Failed,
+    /// RocketMQ 5's status for an RPC that the port knows but does not serve.
+    NotImplemented,
     Unsupported,
     Unauthenticated,
     /// Remoting reports failed authentication in this way too.
@@ -261,11 +263,11 @@ impl Reply {
     }
 
     fn of_error(rpc: &Rpc, status: &Status) -> Self {
+        // The official clients miss a denial in the status of this RPC.
+        let needs_status = rpc.is_rocketmq() && !rpc.path.ends_with("/ChangeInvisibleDuration");
         let verdict = match status.code() {
             _ if status.source().is_some() => Verdict::Closed,
-            Code::Unauthenticated | Code::PermissionDenied if rpc.is_rocketmq() => {
-                Verdict::DeniedWithoutStatus
-            }
+            Code::Unauthenticated | Code::PermissionDenied if needs_status => Verdict::DeniedWithoutStatus,
             Code::Unauthenticated => Verdict::Unauthenticated,
             Code::PermissionDenied => Verdict::Forbidden,
             Code::Unimplemented => Verdict::Unsupported,
@@ -282,6 +284,7 @@ impl Reply {
                 v2::Code::Ok => Verdict::Succeeded,
                 v2::Code::Unauthorized => Verdict::Unauthenticated,
                 v2::Code::Forbidden => Verdict::Forbidden,
+                v2::Code::NotImplemented => Verdict::NotImplemented,
                 _ => Verdict::Failed,
             };
             self.detail = format!("{} {}", status.code, status.message);
