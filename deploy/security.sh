@@ -63,6 +63,8 @@ create_administrator() {
   local pending=$dir/security/admin.pending
   if [ ! -f "$pending" ] || ! mutual_tls; then return 0; fi
   admin_until createUser -u admin -t Super --password-file "$pending" >/dev/null
+  # Brokers fetch the users every second. Asking earlier would put a denial into their logs.
+  sleep 1.2
   # Without a stage, mqadmin does not act as a node.
   MQADMIN_ACCESS_KEY=admin MQADMIN_SECRET_KEY=$(<"$pending") MQADMIN_TLS_CA=$dir/security/ca.pem SECURITY="" admin_until status >/dev/null
   rm "$pending"

@@ -61,5 +61,9 @@ func denied(t *test) string {
 		return err
 	}
 	impostor := t.producer(producer.WithCredentials(primitive.Credentials{AccessKey: user.AccessKey, SecretKey: "wrong"}))
-	return fmt.Sprintf("forbidden topic: %v; wrong secret: %v", rejection(t.producer(), forbidden, "16"), rejection(impostor, t.name, "16"))
+	// The client does not pass on why a name server rejected its route lookup.
+	wrongSecret := rejection(impostor, t.name, "route info not found")
+	send(t.producer(), t.message("allowed"))
+	require(sumOffsets(codeMaxOffset, t.name, t.name) == 1, "the topic does not hold exactly the allowed message")
+	return fmt.Sprintf("forbidden topic: %v; wrong secret: %v", rejection(t.producer(), forbidden, "CODE: 16"), wrongSecret)
 }
