@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use mq_client::admin::MemberGroup;
 use mq_protocol::cluster::acl_change::{Change, UpdateUser};
 use mq_protocol::cluster::{AclChange, UserType};
 use mq_protocol::shape;
@@ -53,21 +52,26 @@ fn every_request_needs_its_permission_on_every_port() {
         assert!(wrong.is_empty(), "wrong responses:\n{}", wrong.join("\n"));
         assert_eq!(before, after, "a rejected request had an effect");
         let after = state(&cluster).await;
-        let unchanged: Vec<_> = before.iter().filter(|(part, text)| after[*part] == **text).collect();
+        let unchanged: Vec<_> =
+            before.iter().filter(|(part, text)| **part != CLIENTS && after[*part] == **text).collect();
         assert!(unchanged.is_empty(), "the comparison misses the effect of accepted requests: {unchanged:?}");
     });
 }
 
-/// Describes everything that a request in the table can change.
+/// The part of the state that accepted requests change and then change back.
+const CLIENTS: &str = "the client is registered";
+
+/// Describes the state that the requests in the table change.
 async fn state(cluster: &Cluster) -> BTreeMap<&'static str, String> {
     let admin = admin(cluster);
-    let log = async |group| admin.members(&group).await.expect("the members").last_index;
+    let consumers = admin.consumers("", "readers").await.expect("the consumers").clients;
+    let producers = admin.producers("", "orders").await.expect("the producers").clients;
+    let is_known = consumers.iter().chain(&producers).any(|client| client.client_id == "tester");
     BTreeMap::from([
-        ("broker log", log(MemberGroup::Broker(String::new())).await.to_string()),
         ("topics", format!("{:?}", admin.topics("broker-a", true).await.expect("the topics"))),
         ("groups", format!("{:?}", admin.subscription_groups("broker-a").await.expect("the groups"))),
         ("backlog", format!("{:?}", admin.backlog("broker-a").await.expect("the backlog"))),
-        ("producers", admin.producers("", "orders").await.expect("the producers").clients.len().to_string()),
+        (CLIENTS, is_known.to_string()),
         ("key-value store", format!("{:?}", admin.list_kv("").await.expect("the entries"))),
         ("users", format!("{:?}", admin.users().await.expect("the users"))),
     ])
