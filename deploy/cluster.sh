@@ -288,6 +288,7 @@ keep() {
     printf ')\n'
   } >"$dir/cluster.env.tmp"
   mv "$dir/cluster.env.tmp" "$dir/cluster.env"
+  export_name_servers
 }
 
 # require_unchanged OPTION GIVEN STORED

@@ -36,6 +36,13 @@ create_secrets() (
   mv "$files/admin.tmp" "$files/admin.env"
 )
 
+# Writes the current name servers into admin.env.
+export_name_servers() {
+  [ -f "$dir/security/admin.env" ] || return 0
+  # shellcheck disable=SC2086 # a list of words
+  sed -i -e "1i export NAMESRV_ADDR=$(joined , api $NAME_NODES)" -e '/^export NAMESRV_ADDR=/d' "$dir/security/admin.env"
+}
+
 # issue_certificate NODE: creates or replaces it
 issue_certificate() {
   local name names=()
@@ -79,8 +86,8 @@ explain_security() {
 
 Give clients the CA $dir/security/ca.pem for TLS, and a user. To create one, as the user admin:
   . $(printf %q "$dir/security/admin.env")
-  $(printf %q "$BIN/mqadmin") -n $(address "${NAME_NODES%% *}" api) createUser -u app --password-file FILE
-  $(printf %q "$BIN/mqadmin") -n $(address "${NAME_NODES%% *}" api) createAcl -s User:app -r Topic:orders,Group:billing -a Pub,Sub -d Allow
+  $(printf %q "$BIN/mqadmin") createUser -u app --password-file FILE
+  $(printf %q "$BIN/mqadmin") createAcl -s User:app -r Topic:orders,Group:billing -a Pub,Sub -d Allow
 TEXT
 }
 

@@ -66,6 +66,7 @@ create_users() {
   local client own admin=("$bin/mqadmin" --namesrv "$names")
   # shellcheck source=/dev/null
   . "$dir/security/admin.env"
+  unset NAMESRV_ADDR
   cp "$MQADMIN_TLS_CA" "$work/authority.pem"
   secret=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
   for client in "${clients[@]}"; do

@@ -68,6 +68,7 @@ create_users() {
   local user
   # shellcheck source=/dev/null
   . "$work/cluster/security/admin.env"
+  unset NAMESRV_ADDR
   secret=$(od -An -N16 -tx1 /dev/urandom | tr -d ' \n')
   for user in java spring go; do
     printf %s "$secret" | mqadmin createUser -u $user --password-file -
