@@ -206,7 +206,7 @@ impl Admin {
             }
         };
         let group =
-            self.name_group().await.ok_or_else(|| AdminError::Failed(status_cause(0, "no name server")))?;
+            self.name_group().await?.ok_or_else(|| AdminError::Failed(status_cause(0, "no name server")))?;
         let request = ReadDigestRequest { group: String::new(), mark: mark.mark };
         let requests = group.members.iter().map(|view| async {
             let address = &view.member.api_address;

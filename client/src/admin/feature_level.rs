@@ -49,7 +49,7 @@ impl Admin {
         level: Option<u32>,
     ) -> Result<u32, AdminError> {
         let mut groups = Vec::new();
-        if let Some(mut names) = self.name_group().await {
+        if let Some(mut names) = self.name_group().await? {
             // A configured address may belong to a name server that has been removed.
             let members = self.members(&MemberGroup::Name).await?.members;
             names.members.retain(|view| members.iter().any(|member| member.node_id == view.member.node_id));

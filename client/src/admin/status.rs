@@ -146,6 +146,7 @@ impl Admin {
     /// Queries every member of every group for its status.
     pub async fn cluster_status(&self) -> Result<ClusterStatus, AdminError> {
         let (name_group, groups) = tokio::join!(self.name_group(), self.broker_groups());
+        let name_group = name_group?;
         let groups = match groups {
             Ok(groups) => groups,
             Err(error @ AdminError::Refused(_)) => return Err(error),
@@ -216,14 +217,15 @@ impl Admin {
         Ok(Vec::from_iter(self.request_node(address, MEMBER_TIMEOUT, request, list).await?.group))
     }
 
-    /// Returns the status of the name server group, or `None` if no name server is configured.
-    pub(crate) async fn name_group(&self) -> Option<GroupView> {
+    /// Returns the status of the name server group, or `None` if no name server is configured. Fails only if
+    /// access is denied, which says nothing about the group's health.
+    pub(crate) async fn name_group(&self) -> Result<Option<GroupView>, AdminError> {
         let servers = self.core.name_servers();
         if servers.is_empty() {
-            return None;
+            return Ok(None);
         }
         let addresses = servers.to_vec();
-        let mut views = self.name_views(&addresses).await;
+        let mut views = self.name_views(&addresses).await?;
         // Name servers that are members but not among the configured addresses.
         let members: Vec<_> = views
             .iter()
@@ -235,7 +237,7 @@ impl Admin {
             members.iter().map(|member| member.api_address.clone()).filter(unseen).collect();
         more.sort();
         more.dedup();
-        views.extend(self.name_views(&more).await);
+        views.extend(self.name_views(&more).await?);
         let mut member_views: Vec<MemberView> =
             views.into_iter().map(|(address, status)| name_view(address, status, &members)).collect();
         member_views.sort_by_key(|view| view.member.node_id);
@@ -243,15 +245,20 @@ impl Admin {
         member_views.dedup_by(|one, other| {
             one.member.node_id != 0 && one.member.node_id == other.member.node_id && one.status.is_ok()
         });
-        Some(GroupView { name: "name servers".to_owned(), members: member_views })
+        Ok(Some(GroupView { name: "name servers".to_owned(), members: member_views }))
     }
 
-    async fn name_views(&self, addresses: &[String]) -> Vec<(String, Result<GroupStatus, String>)> {
+    async fn name_views(
+        &self,
+        addresses: &[String],
+    ) -> Result<Vec<(String, Result<GroupStatus, String>)>, AdminError> {
         let requests = addresses.iter().map(|address| async {
-            let status = self.name_status(address).await;
-            (address.clone(), status.map_err(|error| error.to_string()))
+            match self.name_status(address).await {
+                Err(error @ AdminError::Refused(_)) => Err(error),
+                status => Ok((address.clone(), status.map_err(|error| error.to_string()))),
+            }
         });
-        futures::future::join_all(requests).await
+        futures::future::try_join_all(requests).await
     }
 
     /// Returns the status of the name server group as seen by one name server.
