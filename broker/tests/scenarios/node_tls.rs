@@ -20,7 +20,7 @@ use crate::support::{
 
 /// Writes a new CA and a certificate for `name`.
 #[expect(clippy::disallowed_methods, reason = "tests write fixture files directly")]
-fn certificates(dir: &Path, name: &str) -> NodeTlsSection {
+pub fn certificates(dir: &Path, name: &str) -> NodeTlsSection {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, "CA");

@@ -1,4 +1,4 @@
-//! Dumping a stopped name server's data directory prints its routes and key-value entries.
+//! Dumping a stopped name server's data directory prints its routes, key-value entries and users, but no secret.
 
 use std::sync::Arc;
 
@@ -40,6 +40,7 @@ async fn stopped_name_server_can_be_dumped() {
     while code(client.put_kv(put.clone()).await.expect("a response").into_inner()) != Some(20_000) {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
+    crate::acl::change(&cluster.channel(0), "id", &[crate::acl::create("app", "hunter2")]).await;
     let directory = DataDirDump {
         data: cluster.data(0),
         groups: Vec::new(),
@@ -61,9 +62,13 @@ async fn stopped_name_server_can_be_dumped() {
         &["row ", "family=topics", "topic=bills"],
         &["row ", "family=kv", "namespace=ns", "key=k", "seven"],
         &["row ", "family=counters", "counter=kv", "revision: 1"],
+        &["item ", "kind=acl", "user: \"app\""],
+        &["row ", "counter=user", "user=app", "<redacted>"],
+        &["row ", "counter=acl", "revision: 1"],
     ] {
         assert!(has_line(parts), "{parts:?} in\n{}", lines.join("\n"));
     }
+    assert!(!has_line(&["hunter2"]) && !has_line(&[&mq_store::dump::hex(b"hunter2")]));
     assert!(
         !has_line(&["damage "]) && !has_line(&["problem="]) && !has_line(&["kind=unknown"]),
         "{}",

@@ -1,6 +1,7 @@
 //! Data directories written by earlier versions open, replay to the same state and keep serving it.
 //! See `tests/README.md` at the repository root.
 
+mod acl;
 #[path = "../../../tests/fixtures/archive.rs"]
 mod archive;
 mod generate;
@@ -23,7 +24,8 @@ use archive::{CLUSTER, Digests, NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, conne
 const SERVER: &str = "namesrv";
 
 /// Every command kind that a name server proposes and the feature level that introduced it.
-const KINDS: [(&str, u32); 5] = [("report", 1), ("lost", 1), ("kv", 1), ("digest_mark", 1), ("forget", 2)];
+const KINDS: [(&str, u32); 6] =
+    [("report", 1), ("lost", 1), ("kv", 1), ("digest_mark", 1), ("forget", 2), ("acl", 6)];
 
 #[derive(Deserialize, Serialize)]
 struct Manifest {
@@ -83,6 +85,11 @@ async fn check(level: u32) {
             routes::check_placed(api, phase).await;
         }
         kv::check(api, phase, &revisions[index]).await;
+        if level >= 6 {
+            acl::check(api, phase).await;
+        } else {
+            acl::check_rejected(api).await;
+        }
     }
     server.stop().await;
 
@@ -113,4 +120,9 @@ async fn level_3_state_is_preserved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_4_state_is_preserved() {
     check(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_6_state_is_preserved() {
+    check(6).await;
 }

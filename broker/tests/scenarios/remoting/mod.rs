@@ -1,5 +1,6 @@
 //! The remoting protocol, through a raw client.
 
+mod acl;
 mod admin;
 mod gateway;
 mod locks;

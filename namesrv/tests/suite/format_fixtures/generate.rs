@@ -8,7 +8,7 @@ use super::archive::{
     NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, assert_ok, connect, leader_status, wait_for,
 };
 use super::generator::{Generator, Node, Process};
-use super::{Manifest, SERVER, kv, read_digests, routes};
+use super::{Manifest, SERVER, acl, kv, read_digests, routes};
 
 const LOG_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
 
@@ -60,6 +60,9 @@ async fn generate_fixture() {
         }
         if generator.level >= 3 {
             routes::write_placed(api, phase).await;
+        }
+        if generator.level >= 6 {
+            acl::write(api, phase).await;
         }
         routes::write(api, phase).await;
     }
