@@ -42,6 +42,13 @@ impl RouteApi {
         RequestContext::from_metadata(request.metadata())?;
         let topic = request.get_ref().topic.as_ref();
         let topic = topic.ok_or_else(|| NameError::BadRequest("the request has no topic".to_owned()))?;
+        // As on a broker, and as the guard assumes, the header applies to a topic without a namespace.
+        let header =
+            request.metadata().get(headers::NAMESPACE).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let topic = &match header.filter(|_| topic.resource_namespace.is_empty()) {
+            Some(namespace) => v2::Resource { resource_namespace: namespace.into_owned(), ..topic.clone() },
+            None => topic.clone(),
+        };
         names::namespace(&topic.resource_namespace)?;
         names::topic(&topic.name)?;
         self.node.check_fresh()?;
