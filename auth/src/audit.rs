@@ -16,7 +16,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 const LINES_MAX: usize = 200;
 const LINES_PER_HOST_MAX: usize = 50;
 /// The description of a change is truncated to this many bytes.
-const DETAILS_MAX: usize = 16 << 10;
+const DETAILS_MAX: usize = 256 << 10;
 
 /// An administrative change in progress. It is logged when dropped, so also if the client goes away.
 #[derive(Debug)]
@@ -30,7 +30,10 @@ pub struct AuditedChange {
 impl AuditedChange {
     /// `details` must not contain a secret.
     pub(crate) fn new(caller: Caller, operation: &'static str, mut details: String) -> Self {
-        details.truncate(details.floor_char_boundary(DETAILS_MAX));
+        if details.len() > DETAILS_MAX {
+            details.truncate(details.floor_char_boundary(DETAILS_MAX));
+            details.push_str(" (truncated)");
+        }
         Self { caller, operation, details, result: "unknown".to_owned() }
     }
 
@@ -82,6 +85,7 @@ impl DenialLog {
         let Some(suppressed) = self.0.lock().admit(host, user, operation, Instant::now()) else { return };
         let reason = match &caller.identity {
             Identity::Unverified { reason, .. } if denial.kind == DenialKind::Unauthenticated => reason,
+            Identity::User(account) if account.disabled => "the user is disabled",
             _ => denial.message.as_str(),
         };
         let address = caller.address.map(display);

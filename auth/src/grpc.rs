@@ -43,12 +43,17 @@ impl GuardedRoutes {
         let is_node = matches!(caller.identity, Identity::Node);
         // The node that forwarded a change has logged it.
         let is_audited = rule.class == Class::Change && !head.headers.contains_key(headers::FORWARDED);
-        // A body is buffered only for a caller who is known or will be served anyway.
-        let inspects =
-            caller.user().is_some() || (is_audited && self.guard.permits(&caller, &Requirement::USER));
+        let encoding = Encoding::of(&head);
         let (requirement, details, body) = match &rule.needs {
             Needs::Fixed(requirement) => (requirement.clone(), String::new(), body),
-            Needs::Inspected(inspect) if inspects => {
+            // A body is read only for a caller who may be served.
+            Needs::Inspected(least, _) if !self.guard.permits(&caller, &least()) => {
+                if let Err(denial) = self.guard.authorize(&caller, rule.name, &least()) {
+                    return Ok(encoding.reject(denial));
+                }
+                (Requirement::SUPER, String::new(), body)
+            }
+            Needs::Inspected(_, inspect) if is_audited || caller.user().is_some() => {
                 let namespace = header(&head.headers, headers::NAMESPACE);
                 let inspected = body::only_message(body, self.request_bytes_max).await.and_then(|framed| {
                     let message = framed.slice(body::PREFIX..);
@@ -61,9 +66,8 @@ impl GuardedRoutes {
                     Err(status) => return Ok(status.into_http()),
                 }
             }
-            Needs::Inspected(_) => (Requirement::SUPER, String::new(), body),
+            Needs::Inspected(..) => (Requirement::SUPER, String::new(), body),
         };
-        let encoding = Encoding::of(&head);
         if let Err(denial) = self.guard.authorize(&caller, rule.name, &requirement) {
             return Ok(encoding.reject(denial));
         }
@@ -123,8 +127,10 @@ impl Encoding {
         let language = header(&head.headers, headers::LANGUAGE).as_bytes();
         let is_go = language.get(..2).is_some_and(|start| start.eq_ignore_ascii_case(b"go"));
         match path.strip_prefix("/apache.rocketmq.v2.MessagingService/") {
-            Some(method) if !(is_go && method == "AckMessage") => Self::Message,
-            _ => Self::Status,
+            Some("AckMessage") if is_go => Self::Status,
+            // Clients adopt the receipt handle in a response before they check its status.
+            Some("ChangeInvisibleDuration") | None => Self::Status,
+            Some(_) => Self::Message,
         }
     }
 

@@ -63,6 +63,11 @@ impl Guard {
         self.mode != AuthMode::Off
     }
 
+    /// Returns whether clients are rejected because no table has been installed yet.
+    pub fn lacks_users(&self) -> bool {
+        self.mode == AuthMode::Required && self.table.load().is_none()
+    }
+
     pub(crate) fn requires_nodes(&self) -> bool {
         self.nodes_required
     }

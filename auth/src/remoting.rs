@@ -8,7 +8,7 @@ use mq_protocol::signature::{ACCESS_KEY_FIELD, SIGNATURE_FIELD};
 use mq_remoting::{Frame, Rejection, request, response};
 use serde_json::Value;
 
-use crate::{AuditedChange, Caller, Class, Denial, DenialKind, Guard, Requirement};
+use crate::{Actions, AuditedChange, Caller, Class, Denial, DenialKind, Guard, Requirement};
 
 /// A larger body is left out of the audit log.
 const LOGGED_BODY_MAX: usize = 1 << 20;
@@ -85,6 +85,16 @@ impl From<Denial> for Rejection {
     }
 }
 
+/// Returns what a connection's user needs in order to receive a request from the broker. Such a request is addressed to a
+/// client id, which any client can claim.
+pub fn recipient(request: &Frame) -> Requirement {
+    let field = |name| request.optional_text(name);
+    match field("consumerGroup").or(field("group")) {
+        Some(group) => Requirement::USER.group("", group, Actions::SUB),
+        None => Requirement::USER.topic("", field("topic").unwrap_or_default(), Actions::PUB | Actions::SUB),
+    }
+}
+
 /// Returns the name of a request code.
 pub fn operation(code: i32) -> &'static str {
     request::ALL.iter().find(|(known, _)| *known == code).map_or("unknown request code", |(_, name)| name)
@@ -109,6 +119,14 @@ fn describe(request: &Frame) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn recipient_needs_a_rule_for_what_it_is_sent() {
+        let reply = Frame::request(request::PUSH_REPLY_MESSAGE_TO_CLIENT).with("topic", "replies");
+        assert_eq!(recipient(&reply), Requirement::USER.topic("", "replies", Actions::PUB | Actions::SUB));
+        let message = Frame::request(request::CONSUME_MESSAGE_DIRECTLY).with("consumerGroup", "g");
+        assert_eq!(recipient(&message), Requirement::USER.group("", "g", Actions::SUB));
+    }
 
     #[test]
     fn description_of_a_change_has_no_secret() {

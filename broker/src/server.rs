@@ -218,14 +218,15 @@ impl Broker {
         let remote: Option<Vec<_>> =
             config.is_gateway().then(|| config.remoting.port.iter().map(|port| port.group.clone()).collect());
         let witnesses = config.data_groups().next().is_none().then(|| Arc::clone(&self.admin.witnesses));
+        let guard = Arc::clone(self.guard());
         move || match (&remote, &witnesses) {
             (Some(names), _) => {
                 let leader =
                     |name: &str| Some(cluster.routes.leadership(name)?.borrow().leader.clone()?.node);
-                gateway_readiness(names, leader, leaving.is_cancelled())
+                gateway_readiness(names, leader, leaving.is_cancelled()).unless_lacking_users(&guard)
             }
             (None, Some(witnesses)) => witness_readiness(witnesses, leaving.is_cancelled()),
-            (None, None) => readiness(&cluster.groups, leaving.is_cancelled()),
+            (None, None) => readiness(&cluster.groups, leaving.is_cancelled()).unless_lacking_users(&guard),
         }
     }
 

@@ -35,6 +35,8 @@ use crate::node::Node;
 
 /// Maximum request size, which fits one part of a full report.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a RocketMQ 5 request that the guard decodes. Only route queries are served.
+const ROUTE_QUERY_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the semaphore that limits concurrent key-value watches.
 pub(crate) fn watchers() -> Arc<Semaphore> {
@@ -51,7 +53,8 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
         drain_timeout: Duration::from_secs(2),
         ..Limits::new(bound.port(), connections_max)
     };
-    let routes = GuardedRoutes::new(routes(node), node.guard.clone(), REQUEST_BYTES_MAX);
+    let guarded = |bytes_max| GuardedRoutes::new(routes(node), node.guard.clone(), bytes_max);
+    let (own, rocketmq) = (guarded(REQUEST_BYTES_MAX), guarded(ROUTE_QUERY_BYTES_MAX));
     let handler = RemotingApi::new(node.clone(), config, bound.address().port()).into_handler();
     let permits = Arc::new(Semaphore::new(connections_max as usize));
     // The Java 5 client connects to every name server and stays silent on all but one.
@@ -65,6 +68,7 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
         request.headers_mut().remove(headers::NAMESPACE);
         let timeout =
             request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));
+        let routes = if request.uri().path().starts_with("/apache.") { &rocketmq } else { &own };
         let response = routes.clone().call(request.map(tonic::body::Body::new));
         async move {
             let response = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), response).await;

@@ -20,8 +20,8 @@ pub(super) struct Rule {
 
 pub(super) enum Needs {
     Fixed(R),
-    /// The requirement depends on the request.
-    Inspected(Inspect),
+    /// The request is decoded, if the caller meets the first requirement.
+    Inspected(fn() -> R, Inspect),
 }
 
 pub(super) fn of(path: &str) -> &'static Rule {
@@ -51,7 +51,7 @@ fn fixed(requirement: R) -> (Class, Needs) {
 /// Derives the requirement from the decoded request and, if named, the namespace header.
 macro_rules! inspect {
     ($class:ident, $type:ty, |$request:pat_param $(, $namespace:ident)?| $requirement:expr) => {
-        (Class::$class, Needs::Inspected(|message, _header| {
+        (Class::$class, Needs::Inspected(|| R::USER, |message, _header| {
             let decoded = <$type>::decode(message)?;
             let details = if Class::$class == Class::Change { format!("{decoded:?}") } else { String::new() };
             let $request = decoded;
@@ -235,9 +235,22 @@ fn resources(method: &str) -> Option<(Class, Needs)> {
     })
 }
 
+/// A change with a fixed requirement, which is decoded only for the audit log.
+macro_rules! change {
+    ($type:ty, $requirement:expr) => {
+        (
+            Class::Change,
+            Needs::Inspected(
+                || $requirement,
+                |message, _| Ok(($requirement, format!("{:?}", <$type>::decode(message)?))),
+            ),
+        )
+    };
+}
+
 macro_rules! cluster_change {
     ($type:ty) => {
-        inspect!(Change, $type, |_| R::cluster(A::UPDATE))
+        change!($type, R::cluster(A::UPDATE))
     };
 }
 
@@ -291,7 +304,7 @@ fn name_server(method: &str) -> Option<(Class, Needs)> {
         "DeleteKv" => cluster_change!(c::DeleteKvRequest),
         "ForgetBrokerGroup" => cluster_change!(c::ForgetBrokerGroupRequest),
         // Whoever can change a user can make it a Super user.
-        "ChangeAcl" => inspect!(Change, c::ChangeAclRequest, |_| R::SUPER),
+        "ChangeAcl" => change!(c::ChangeAclRequest, R::SUPER),
         "ListUsers" => fixed(R::SUPER),
         _ => return None,
     })
@@ -310,13 +323,21 @@ mod tests {
     }
 
     #[test]
+    fn change_with_a_fixed_requirement_is_decoded_only_for_those_who_meet_it() {
+        for (method, expected) in [("AclAdmin/ChangeAcl", R::SUPER), ("Kv/PutKv", R::cluster(A::UPDATE))] {
+            let needs = &of(&format!("/raftmq.cluster.v1.{method}")).needs;
+            assert!(matches!(needs, Needs::Inspected(least, _) if least() == expected), "{method}");
+        }
+    }
+
+    #[test]
     fn partial_requests_read_the_same_fields_as_whole_ones() {
         let resource = |namespace: &str, name: &str| {
             Some(v2::Resource { resource_namespace: namespace.into(), name: name.into() })
         };
         let inspect = |method: &str, request: Vec<u8>| {
             let path = format!("/apache.rocketmq.v2.MessagingService/{method}");
-            let Needs::Inspected(inspect) = of(&path).needs else { panic!("{method} is not inspected") };
+            let Needs::Inspected(_, inspect) = of(&path).needs else { panic!("{method} is not inspected") };
             inspect(request.into(), "header").expect("well-formed").0
         };
         let messages = [resource("", "a"), resource("", "a"), resource("own", "b")];

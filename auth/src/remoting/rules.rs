@@ -144,7 +144,8 @@ impl<'a> Request<'a> {
             INVOKE_BROKER_TO_RESET_OFFSET => self.both("group", A::UPDATE),
             CLONE_GROUP_OFFSET => {
                 let groups = self.group("srcGroup", A::UPDATE).group("", self.field("destGroup"), A::UPDATE);
-                self.and_topics(groups, "topic", A::UPDATE)
+                // Without a topic, it applies to all.
+                groups.topic("", self.field("topic"), A::UPDATE)
             }
             RESUME_CHECK_HALF_MESSAGE => self.topic(A::UPDATE),
             // The leader checks the topic of the message.

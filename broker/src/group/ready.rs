@@ -17,6 +17,19 @@ pub struct Readiness {
     pub groups: Vec<GroupReadiness>,
 }
 
+impl Readiness {
+    /// A broker that requires credentials serves no client until it has loaded the users.
+    pub(crate) fn unless_lacking_users(mut self, guard: &mq_auth::Guard) -> Self {
+        if guard.lacks_users() {
+            self.ready = false;
+            for group in self.groups.iter_mut().filter(|group| group.waiting_for.is_empty()) {
+                "the users and rules from the name servers".clone_into(&mut group.waiting_for);
+            }
+        }
+        self
+    }
+}
+
 /// The readiness of one broker group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GroupReadiness {

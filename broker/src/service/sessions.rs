@@ -24,6 +24,11 @@ const GROUPS_MAX: usize = 1_024;
 
 /// The way to a connected client.
 pub(crate) trait Channel: Send + Sync {
+    /// Returns whether the client may receive the command.
+    fn accepts(&self, _command: &PushCommand) -> bool {
+        true
+    }
+
     /// Returns the client's encoded response, empty bytes for a one-way command, or `None` if the client is gone or
     /// is not reading. The command is about `broker_group`, which need not be that of the connection.
     fn push<'a>(&'a self, broker_group: &'a str, command: &'a PushCommand) -> BoxFuture<'a, Option<Bytes>>;
@@ -131,6 +136,7 @@ impl Sessions {
         let mut sessions: Vec<_> =
             self.open.lock().values().filter(|session| session.is_recipient(request)).cloned().collect();
         let Some(command) = &request.command else { return sessions.first().map(|_| Bytes::new()) };
+        sessions.retain(|session| session.channel.accepts(command));
         match request.recipient {
             Some(Recipient::ConsumerGroup(_)) => {
                 let pushed = join_all(

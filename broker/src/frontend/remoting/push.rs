@@ -22,19 +22,23 @@ pub(super) struct LinkChannel {
 }
 
 impl Channel for LinkChannel {
+    /// Any client can claim an id or join a producer group, and a connection outlives a revocation.
+    fn accepts(&self, command: &PushCommand) -> bool {
+        let guard = &self.template.service().guard;
+        let requirement = match command {
+            _ if !guard.is_enabled() => return true,
+            PushCommand::CheckTransaction(check) => {
+                Requirement::USER.topic("", &check.topic.name, Actions::PUB)
+            }
+            PushCommand::Frame(frame) => codec::decode(frame.clone())
+                .map_or(Requirement::SUPER, |frame| mq_auth::remoting::recipient(&frame)),
+            PushCommand::ConsumersChanged(_) | PushCommand::OffsetsReset(_) => Requirement::USER,
+        };
+        guard.permits(&self.caller.lock(), &requirement)
+    }
+
     fn push<'a>(&'a self, broker_group: &'a str, command: &'a PushCommand) -> BoxFuture<'a, Option<Bytes>> {
         Box::pin(async move {
-            // Any client can join a producer group, and a connection outlives a revocation.
-            let requirement = match command {
-                PushCommand::CheckTransaction(check) => {
-                    Requirement::USER.topic("", &check.topic.name, Actions::PUB)
-                }
-                _ => Requirement::USER,
-            };
-            let caller = self.caller.lock().clone();
-            if !self.template.service().guard.permits(&caller, &requirement) {
-                return None;
-            }
             let request = match command {
                 PushCommand::ConsumersChanged(group) => {
                     Frame::request(request::NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", group)
