@@ -63,9 +63,7 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
         ..Remoting::new(node.tls.clients().clone(), permits, handler)
     };
     let bound = bound.with_remoting(remoting);
-    bound.serve_with(limits, node.tls.api(), move |mut request: http::Request<_>| {
-        // Route queries here ignore the header, so the guard must too.
-        request.headers_mut().remove(headers::NAMESPACE);
+    bound.serve_with(limits, node.tls.api(), move |request: http::Request<_>| {
         let timeout =
             request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));
         let routes = if request.uri().path().starts_with("/apache.") { &rocketmq } else { &own };
