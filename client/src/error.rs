@@ -130,6 +130,8 @@ impl fmt::Display for Cause {
         match self {
             Self::Connect { address, reason } => write!(f, "failed to connect to {address}: {reason}"),
             Self::NoLeader { broker_group } => write!(f, "broker group {broker_group} has no known leader"),
+            // No server has sent a code.
+            Self::Status { code: 0, message, reason: None } => f.write_str(message),
             Self::Status { code, message, reason: Some(reason) } => write!(f, "{code} {message} ({reason})"),
             Self::Status { code, message, reason: None } => write!(f, "{code} {message}"),
             Self::Transport { address, reason } => write!(f, "request to {address} failed: {reason}"),

@@ -363,6 +363,11 @@ async fn delete_topic(
         Ok(admin.queue_offsets(request).await?.topic.as_ref().map_or(0, topics::stored))
     };
     let counts = groups.ask(count).await;
+    // Permissions on a consumer group do not extend to its dead-letter topic.
+    if counts.gaps.are_rejections() && !arguments.delete_dead_letters {
+        output::warning(format!("kept topic {name}, if it exists: no permission to inspect it"));
+        return None;
+    }
     gaps.extend(counts.gaps);
     let stored = counts.found.iter().map(|(_, count)| *count).reduce(u64::saturating_add)?;
     if stored > 0 && !arguments.delete_dead_letters {

@@ -6,7 +6,7 @@ mod rules;
 use std::path::PathBuf;
 
 use clap::Args;
-use mq_protocol::cluster::acl_change::{Change, CreateUser, PutRules};
+use mq_protocol::cluster::acl_change::{Change, CreateUser, PutRules, UpdateUser};
 use mq_protocol::cluster::{AclChange, User};
 use serde_json::json;
 
@@ -37,14 +37,19 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ImportAcl) -> CliRe
             )));
         }
     }
-    let file::Import { users, warnings } =
+    let file::Import { mut users, warnings } =
         file::parse(&text).map_err(|problem| CliError::usage(format!("{name}: {problem}")))?;
     warnings.iter().for_each(|warning| output::warning(format!("{name}: {warning}")));
     let (mut changed, mut replaced) = (false, Vec::new());
     if !arguments.dry_run {
         let admin = options.admin()?;
-        replaced.extend(admin.users().await?.into_iter().map(|user| user.name));
-        replaced.retain(|name| users.iter().any(|user| user.name == *name));
+        for existing in admin.users().await? {
+            if let Some(user) = users.iter_mut().find(|user| user.name == existing.name) {
+                // The file has no status, so it must not undo a revocation.
+                user.disabled = existing.disabled;
+                replaced.push(existing.name);
+            }
+        }
         changed = admin.change_acl(users.iter().flat_map(changes).collect()).await?;
     }
     if options.json {
@@ -70,7 +75,11 @@ fn changes(user: &User) -> impl Iterator<Item = AclChange> {
     let create =
         Change::CreateUser(CreateUser { secret: user.secret.clone(), r#type: user.r#type, replace: true });
     let put = (!user.rules.is_empty()).then(|| Change::PutRules(PutRules { rules: user.rules.clone() }));
+    let disable = user
+        .disabled
+        .then(|| Change::UpdateUser(UpdateUser { disabled: Some(true), ..UpdateUser::default() }));
     std::iter::once(create)
         .chain(put)
+        .chain(disable)
         .map(|change| AclChange { user: user.name.clone(), change: Some(change) })
 }

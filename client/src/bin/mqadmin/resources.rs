@@ -148,6 +148,9 @@ pub(crate) fn report_deletion(
 
 /// Ends a deletion. `found` tells whether anything was deleted.
 pub(crate) fn check_deletion(kind: ResourceKind, name: &str, found: bool, gaps: &Gaps) -> CliResult {
+    if gaps.are_rejections() {
+        return gaps.check(&format!("cannot delete {} {name} in", kind.noun));
+    }
     gaps.check(&format!("{} {name} may still exist in", kind.noun))
         .map_err(|error| error.with_note("repeat the command to complete the deletion"))?;
     if found { Ok(()) } else { Err(CliError::not_found(format!("{} {name} does not exist", kind.noun))) }

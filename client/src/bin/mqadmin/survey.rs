@@ -211,6 +211,11 @@ impl Gaps {
         self.0.is_empty()
     }
 
+    /// Returns whether there are gaps and all are rejections, which a retry would not change.
+    pub(crate) fn are_rejections(&self) -> bool {
+        !self.is_empty() && self.0.iter().all(|gap| matches!(gap.error, AdminError::Refused(_)))
+    }
+
     pub(crate) fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|gap| gap.group.name == name)
     }

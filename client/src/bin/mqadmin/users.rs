@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
+use mq_client::Cause;
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::acl::{self, InvalidAcl, Pattern};
 use mq_protocol::cluster::acl_change::{self, Change};
@@ -190,7 +191,10 @@ pub(crate) async fn run(options: &GlobalOptions, command: UserCommand) -> CliRes
             print_change(options, &user.username, "updated", admin.update_user(&user.username, update).await?)
         }
         UserCommand::DeleteUser(Targeted { arguments: Username { username }, .. }) => {
-            print_change(options, &username, "deleted", admin.delete_user(&username).await?)
+            if !admin.delete_user(&username).await? {
+                return Err(CliError::not_found(format!("user {username} does not exist")));
+            }
+            print_change(options, &username, "deleted", true)
         }
         UserCommand::GetUser(get) => {
             let user = admin.user(&get.arguments.username).await?;
@@ -205,12 +209,15 @@ pub(crate) async fn run(options: &GlobalOptions, command: UserCommand) -> CliRes
             let name = &put.user.subject;
             print_change(options, name, "rules updated", admin.put_rules(name, put.rules()).await?)
         }
-        UserCommand::DeleteAcl(Targeted { arguments: delete, .. }) => print_change(
-            options,
-            &delete.user.subject,
-            "rules deleted",
-            admin.change_acl(delete.changes()).await?,
-        ),
+        UserCommand::DeleteAcl(Targeted { arguments: delete, .. }) => {
+            let name = &delete.user.subject;
+            if !admin.change_acl(delete.changes()).await? {
+                return Err(CliError::not_found(format!(
+                    "user {name} has no such rule; getAcl shows its rules and their policy types"
+                )));
+            }
+            print_change(options, name, "rules deleted", true)
+        }
         UserCommand::GetAcl(get) => print_rules(options, &[admin.user(&get.arguments.subject).await?]),
         UserCommand::ListAcl(Targeted { arguments: ListAcl { subject, resource }, .. }) => {
             let (subject, resource) = (subject.unwrap_or_default(), resource.unwrap_or_default());
@@ -231,6 +238,7 @@ async fn create_user(options: &GlobalOptions, admin: &Admin, create: CreateUser)
     let random = Random::from_os();
     let password = format!("{:016x}{:016x}", random.u64(), random.u64());
     admin.create_user(&username, &password, user_type).await.map_err(|error| match error {
+        AdminError::Unavailable(Cause::Connect { .. }) => CliError::from(error),
         AdminError::Unavailable(_) => CliError::from(error)
             .with_note("if the user was created nevertheless, set its password with updateUser"),
         error => error.into(),

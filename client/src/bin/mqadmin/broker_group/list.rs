@@ -34,6 +34,7 @@ pub(super) async fn run(options: &GlobalOptions) -> CliResult {
                 let state = if is_read_only(contents.topics.values()) { "read-only" } else { "active" };
                 (state, Some(contents.topics.len() as u64), Some(counts.sum::<u64>()))
             }
+            Err(error @ AdminError::Refused(_)) => return Err(error.into()),
             Err(error) => {
                 problems.push(format!("{}: {error}", group.name));
                 leader = None;
