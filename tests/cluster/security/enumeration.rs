@@ -66,7 +66,7 @@ async fn state(cluster: &Cluster) -> BTreeMap<&'static str, String> {
     let admin = admin(cluster);
     let consumers = admin.consumers("", "readers").await.expect("the consumers").clients;
     let producers = admin.producers("", "orders").await.expect("the producers").clients;
-    let is_known = consumers.iter().chain(&producers).any(|client| client.client_id == "tester");
+    let is_known = consumers.iter().chain(&producers).any(|client| client.client.client_id == "tester");
     BTreeMap::from([
         ("topics", format!("{:?}", admin.topics("broker-a", true).await.expect("the topics"))),
         ("groups", format!("{:?}", admin.subscription_groups("broker-a").await.expect("the groups"))),
