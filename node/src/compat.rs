@@ -35,4 +35,9 @@ impl Security {
     pub fn takes_plaintext(&self) -> bool {
         self.allows_plaintext()
     }
+
+    #[deprecated(note = "does not follow certificate reloads; serve with `listener::Bound`")]
+    pub fn acceptor(&self) -> Option<&tokio_rustls::TlsAcceptor> {
+        self.first_acceptor.as_ref()
+    }
 }

@@ -22,12 +22,14 @@ struct Configs {
 pub struct Security {
     plaintext: bool,
     configs: Option<Arc<Reloading<Configs, 2>>>,
+    /// Has the certificate from startup, for the deprecated `acceptor`.
+    pub(crate) first_acceptor: Option<tokio_rustls::TlsAcceptor>,
     nodes: NodeTls,
 }
 
 impl std::fmt::Debug for Security {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { plaintext, configs, nodes } = self;
+        let Self { plaintext, configs, nodes, first_acceptor: _ } = self;
         let tls = configs.is_some();
         f.debug_struct("Security")
             .field("plaintext", plaintext)
@@ -40,7 +42,7 @@ impl std::fmt::Debug for Security {
 impl Security {
     /// Returns a configuration that accepts only plaintext.
     pub fn off() -> Self {
-        Self { plaintext: true, configs: None, nodes: NodeTls::default() }
+        Self { plaintext: true, configs: None, first_acceptor: None, nodes: NodeTls::default() }
     }
 
     /// Loads the configured certificate, or durably generates one in `data` for `hosts`, the names that clients use
@@ -63,6 +65,7 @@ impl Security {
         };
         Ok(Self {
             plaintext: section.mode != TlsMode::Required,
+            first_acceptor: Some(Arc::clone(&configs.current().http2).into()),
             configs: Some(Arc::new(configs)),
             ..Self::off()
         })
@@ -71,7 +74,7 @@ impl Security {
     /// Also accepts nodes, which may still connect in plaintext unless their mode is `required`.
     pub(super) fn with_nodes(&self, nodes: NodeTls) -> Self {
         let plaintext = self.plaintext || nodes.mode() != NodeTlsMode::Required;
-        Self { plaintext, configs: self.configs.clone(), nodes }
+        Self { plaintext, nodes, ..self.clone() }
     }
 
     /// Returns whether plaintext connections are accepted.

@@ -25,7 +25,7 @@ pub const PENDING_RESETS_MAX: usize = 4_096;
 
 /// Yields the connections that complete their handshake, up to `limit` at a time. Further ones wait until the
 /// handshake's deadline.
-pub fn connections(
+pub(crate) fn accept(
     listener: Listener,
     limit: usize,
     tls: NodeTls,
@@ -36,6 +36,11 @@ pub fn connections(
         acceptor,
         |mut acceptor| async move { Some((Ok(acceptor.next().await), acceptor)) },
     )
+}
+
+/// Yields up to `limit` concurrent plaintext connections.
+pub fn connections(listener: Listener, limit: usize) -> impl Stream<Item = io::Result<Connection>> + Send {
+    accept(listener, limit, NodeTls::default())
 }
 
 struct Acceptor {

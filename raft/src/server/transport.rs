@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
 use super::Handlers;
-use super::connections::{PENDING_RESETS_MAX, connections};
+use super::connections::{PENDING_RESETS_MAX, accept};
 use crate::endpoint::Endpoint;
 use crate::error::StartError;
 use crate::network::faults::Faults;
@@ -189,7 +189,7 @@ async fn serve(listener: Listener, tls: NodeTls, handlers: Handlers, stopping: i
         .add_service(control)
         .add_service(append)
         .add_service(bulk)
-        .serve_with_incoming_shutdown(connections(listener, CONNECTIONS_MAX, tls), stopping)
+        .serve_with_incoming_shutdown(accept(listener, CONNECTIONS_MAX, tls), stopping)
         .await;
     if let Err(error) = served {
         tracing::error!(%error, "Raft server failed");
