@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
+use crate::progress::Progress;
 use crate::{feature_level, output};
 
 #[derive(Debug, Subcommand)]
@@ -229,13 +230,19 @@ async fn replace(options: &GlobalOptions, admin: &Admin, replace: ReplaceMember)
     };
     let replacement = Replacement { old, node, raft_address, within };
     let json = options.json;
+    let progress = Progress::start(format!("replacing node {old}"));
     let id = admin
         .replace_member(&group, &replacement, |text| {
-            if !json {
-                eprintln!("{text}");
+            // The lag changes with every poll; the steps happen once.
+            if text.contains(" lags by ") {
+                progress.set_detail(text);
+            } else if !json {
+                progress.set_detail("");
+                output::note(text);
             }
         })
         .await?;
+    drop(progress);
     if absent {
         output::warning(format!("node {old} is not a member; nothing was removed"));
     }

@@ -1,24 +1,37 @@
 //! Text and JSON output.
 
 use std::io::{IsTerminal, Write};
+use std::sync::LazyLock;
 
 use comfy_table::{Table, presets};
 use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
+use crate::progress;
 use crate::topics::attributes::{READ, WRITE};
+
+static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
 
 /// Writes a line to standard output. A closed pipe fails the command.
 pub(crate) fn line(text: impl AsRef<[u8]>) -> CliResult {
-    let mut out = std::io::stdout().lock();
-    let written = out.write_all(text.as_ref()).and_then(|()| out.write_all(b"\n"));
+    let write = || {
+        let mut out = std::io::stdout().lock();
+        out.write_all(text.as_ref()).and_then(|()| out.write_all(b"\n"))
+    };
+    // A pipe may block for long, and what goes into it does not disturb the progress report.
+    let written = if *IS_TERMINAL { progress::suspend(write) } else { write() };
     written.map_err(CliError::failed)
+}
+
+/// Writes a line to standard error.
+pub(crate) fn note(text: impl std::fmt::Display) {
+    progress::suspend(|| eprintln!("{text}"));
 }
 
 /// Writes a warning to standard error.
 pub(crate) fn warning(text: impl std::fmt::Display) {
-    eprintln!("warning: {text}");
+    note(format_args!("warning: {text}"));
 }
 
 pub(crate) fn json(value: &Value) -> CliResult {
@@ -37,7 +50,7 @@ pub(crate) fn records(
 
 /// Prints a table, with borders only if standard output is a terminal.
 pub(crate) fn table(heading: &[&str], rows: Vec<Vec<String>>) -> CliResult {
-    let terminal = std::io::stdout().is_terminal();
+    let terminal = *IS_TERMINAL;
     let mut table = Table::new();
     let style = if terminal { presets::UTF8_FULL_CONDENSED } else { presets::NOTHING };
     table.load_style(style).set_header(heading.to_vec()).add_rows(rows);

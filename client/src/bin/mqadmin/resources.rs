@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::output;
+use crate::progress::Progress;
 use crate::survey::Gaps;
 
 pub(crate) const CONCURRENT_REQUESTS: usize = 16;
@@ -63,6 +64,7 @@ pub(crate) async fn apply<T>(
     put: impl AsyncFn(&T) -> Result<bool, AdminError>,
 ) -> CliResult {
     let (failed, put) = (&Cell::new(false), &put);
+    let progress = Progress::with_total(format!("updating {}s", kind.noun), plans.len() as u64);
     let runs = plans.iter().take_while(|_| !failed.get()).map(|plan| async move {
         let mut changes = Vec::new();
         for step in &plan.steps {
@@ -76,7 +78,9 @@ pub(crate) async fn apply<T>(
         }
         (changes, None)
     });
-    let results: Vec<_> = futures::stream::iter(runs).buffered(CONCURRENT_REQUESTS).collect().await;
+    let results = futures::stream::iter(runs).buffered(CONCURRENT_REQUESTS);
+    let results: Vec<_> = results.inspect(|_| progress.add(1)).collect().await;
+    drop(progress);
     // Printing comes last so that a closed pipe cannot interrupt the changes.
     let (ResourceKind { json_key, noun }, skipped) = (kind, plans.len() - results.len());
     let (mut failure, mut gaps) = (None, Gaps::default());

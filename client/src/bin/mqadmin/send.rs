@@ -1,5 +1,6 @@
 //! `send`: sends each input line as a message, with several in flight.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::error::{CliError, CliResult};
 use crate::input::Lines;
 use crate::options::GlobalOptions;
 use crate::output;
+use crate::progress::Progress;
 
 /// Lines buffered between the reader thread and the sender.
 const READ_AHEAD: usize = 16;
@@ -82,6 +84,8 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: SendArguments) -> Cl
     let mut lines = spawn_reader(&arguments);
     let mut running = FuturesUnordered::new();
     let (mut number, mut due, mut input_error) = (0, started, None);
+    // A report would overwrite what the operator is typing.
+    let progress = (!arguments.reads_terminal()).then(|| Progress::start("sending messages"));
     loop {
         let next_line = async {
             if due > Instant::now() {
@@ -91,7 +95,10 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: SendArguments) -> Cl
         };
         let accepts_input = running.len() < arguments.in_flight as usize && !summary.topic_is_missing();
         tokio::select! {
-            Some((number, outcome)) = running.next() => summary.count(options, number, outcome)?,
+            Some((number, outcome)) = running.next() => {
+                summary.count(options, number, outcome)?;
+                progress.iter().for_each(|progress| progress.add(1));
+            }
             Some(line) = next_line, if accepts_input => {
                 match line {
                     Ok(line) if line.is_empty() => summary.empty += 1,
@@ -109,12 +116,18 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: SendArguments) -> Cl
             else => break,
         }
     }
+    drop(progress);
     let note = format!("{} messages before it were sent, none after it", summary.acknowledged);
     let outcome = summary.finish(options, started.elapsed());
     input_error.map_or(outcome, |error| Err(error.with_note(&note)))
 }
 
 impl SendArguments {
+    fn reads_terminal(&self) -> bool {
+        let reads_stdin = self.files.is_empty() || self.files.iter().any(|path| path == Path::new("-"));
+        self.body.is_none() && reads_stdin && std::io::stdin().is_terminal()
+    }
+
     /// Checks the arguments before the first message is sent.
     fn validate(&self) -> CliResult {
         for (name, value) in &self.properties {
@@ -206,7 +219,7 @@ impl Summary {
                     let outcome = if unknown { "unknown" } else { "not stored" };
                     output::json(&json!({ "line": line, "outcome": outcome, "error": error.to_string() }))?;
                 } else {
-                    eprintln!("line {line}: {error}");
+                    output::note(format!("line {line}: {error}"));
                 }
                 self.first_failure.get_or_insert(error);
             }

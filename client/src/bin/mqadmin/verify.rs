@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::output;
+use crate::progress::Progress;
 use crate::survey::BrokerGroups;
 
 #[derive(Debug, Args)]
@@ -46,9 +47,14 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: VerifyArguments) -> 
             result => result.map(Some),
         }
     };
-    let digest =
-        async |admin: &Admin, group: String| admin.digest(&group, arguments.log_from, arguments.log_to).await;
+    let progress = Progress::with_total("verifying broker groups", groups.entries().len() as u64);
+    let digest = async |admin: &Admin, group: String| {
+        let report = admin.digest(&group, arguments.log_from, arguments.log_to).await;
+        progress.add(1);
+        report
+    };
     let (name_report, survey) = tokio::join!(name_servers, groups.ask(digest));
+    drop(progress);
     let mut reports = Vec::from_iter(name_report.clone().ok().flatten());
     reports.extend(survey.found.into_iter().map(|(_, report)| report));
     if options.json {

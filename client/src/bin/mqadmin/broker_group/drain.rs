@@ -18,6 +18,7 @@ use super::{rejected, warn_without_name_servers};
 use crate::error::{CliError, CliResult};
 use crate::options::{GlobalOptions, time_limit};
 use crate::output;
+use crate::progress::Progress;
 use crate::topics::attributes::{WRITE, is_fifo, is_read_only, is_writable};
 
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,10 +73,15 @@ async fn repeat_passes(drain: &mut Drain<'_>) -> CliResult {
     let (options, arguments, deadline) = (drain.editor.options, drain.arguments, drain.deadline);
     let group = &arguments.name;
     let (mut next_progress, mut is_first) = (Instant::now() + PROGRESS_INTERVAL, true);
+    let progress = Progress::start(format!("draining {group}"));
     loop {
         // The last pass only reads, so that the table is current.
         let is_last = !std::mem::take(&mut is_first) && Instant::now() >= deadline;
-        match drain.pass(!is_last).await {
+        let pass = drain.pass(!is_last).await;
+        if let Ok(remaining) = &pass {
+            progress.set_detail(format!("{} items remain", remaining.len()));
+        }
+        match pass {
             Ok(remaining) if remaining.is_empty() => return backlog::print(options, group, &remaining),
             Ok(remaining) if is_last => {
                 backlog::print(options, group, &remaining)?;
