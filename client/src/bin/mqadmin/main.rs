@@ -14,6 +14,7 @@ mod kv;
 mod members;
 mod options;
 mod output;
+mod progress;
 mod query;
 mod queues;
 mod receive;
