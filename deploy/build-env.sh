@@ -8,6 +8,7 @@ RAFTMQ_LOCKS=$(dirname "${BASH_SOURCE[0]}")/conda
 RAFTMQ_ROCKSDB=$RAFTMQ_CACHE/rocksdb-$(awk '$1 == "rocksdb" { print $2 }' "$RAFTMQ_LOCKS/rocksdb.lock")
 RAFTMQ_NEXTEST=$RAFTMQ_CACHE/cargo-nextest-$(awk '$1 == "cargo-nextest" { print $2 }' "$RAFTMQ_LOCKS/cargo-nextest.lock")
 export RAFTMQ_RUFF=$RAFTMQ_CACHE/ruff-0.17.5
+export RAFTMQ_CONTAINER_TOOLS=$RAFTMQ_CACHE/container-tools
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$RAFTMQ_CACHE/target}
 [[ :$PATH: == *":$RAFTMQ_NEXTEST/bin:"* ]] || export PATH=$RAFTMQ_NEXTEST/bin:$PATH
 
