@@ -6,8 +6,9 @@ WITH_ENV := . deploy/build-env.sh &&
 
 FILE ?= Cargo.lock
 STAGES ?= all
+PREFIX ?= /usr/local
 
-.PHONY: help setup setup-build build release demo test check fix long matrices bench down
+.PHONY: help setup setup-build build release programs dist install demo test check fix long matrices bench down
 
 # Link-time optimisation takes minutes per binary.
 demo test matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
@@ -15,6 +16,8 @@ demo test matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
 help:
 	@echo "make demo [FILE=...]    three name servers, three brokers: send every line, kill leaders, receive, compare"
 	@echo "make release            optimised binaries (make build: debug binaries)"
+	@echo "make dist               a tarball and a Debian package in dist/"
+	@echo "make install [PREFIX=]  installs the programs, systemd units and completions (default: /usr/local)"
 	@echo "make test [STAGES=...]  everything that CI runs (stages: $$(bash .ci/stages --list))"
 	@echo "make check              formatting, linters, documentation and Rust tests"
 	@echo "make fix                formats the code and applies clippy's fixes"
@@ -35,6 +38,18 @@ build: setup-build
 
 release: setup-build
 	@$(WITH_ENV) cargo build --release --workspace --bins --locked
+
+# What `dist` and `install` ship.
+programs:
+	@bash deploy/setup.sh --dist
+	@$(WITH_ENV) cargo build --release --workspace --bin mqbroker --bin mqnamesrv --bin mqadmin --locked
+
+dist: programs
+	@$(WITH_ENV) deploy/package/dist.sh "$$CARGO_TARGET_DIR/release" dist
+
+install: programs
+	@$(WITH_ENV) work=$$(mktemp -d) && trap 'rm -rf "$$work"' EXIT && \
+	  deploy/package/stage.sh "$$CARGO_TARGET_DIR/release" "$$work/tree" && "$$work/tree/install.sh" "$(PREFIX)"
 
 # The file is checked first so that a mistake does not cost a build.
 demo:

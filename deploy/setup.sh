@@ -1,15 +1,17 @@
 #!/usr/bin/env bash
 # Installs what the build and the tests need. Debian packages are installed only as root; otherwise the command is printed.
-#   deploy/setup.sh [--build] [--check]     --build: only what the build and the demo need     --check: never installs
+#   deploy/setup.sh [--build | --dist] [--check]
+# --build: only what the build and the demo need     --dist: that and the packaging tools     --check: never installs
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-check_only=false build_only=false
+check_only=false build_only=false packaging=true
 for argument in "$@"; do
   case $argument in
     --check) check_only=true ;;
-    --build) build_only=true ;;
-    *) echo "error: unknown argument '$argument'; usage: deploy/setup.sh [--build] [--check]" >&2; exit 2 ;;
+    --build) build_only=true packaging=false ;;
+    --dist) build_only=true ;;
+    *) echo "error: unknown argument '$argument'; usage: deploy/setup.sh [--build | --dist] [--check]" >&2; exit 2 ;;
   esac
 done
 . deploy/build-env.sh
@@ -54,7 +56,15 @@ find_build_packages() {
   if ! $build_only || ! { have micromamba || have mamba || have conda; }; then have_venv || need python3-venv; fi
 }
 
+find_packaging_packages() {
+  have patchelf || need patchelf
+  have python3 || need python3
+  if have dpkg-deb; then have dpkg-shlibdeps || need dpkg-dev; fi
+}
+
 find_test_packages() {
+  have systemd-analyze || need systemd
+  have openssl || need openssl
   have jq || need jq
   have shellcheck || need shellcheck
   # The fault suite's sandbox.
@@ -110,12 +120,14 @@ set_up_test_tools() {
     python3 -m venv "$RAFTMQ_RUFF"
     "$RAFTMQ_RUFF/bin/pip" install --quiet --disable-pip-version-check "ruff==${RAFTMQ_RUFF##*-}"
   fi
+  if $check_only; then tests/package/install-tools.sh --check; else tests/package/install-tools.sh; fi
 }
 
 have cargo || fail "no cargo; install Rust 1.95 or newer from https://rustup.rs"
 rust=$(rustc --version | cut -d' ' -f2)
 printf '%s\n' 1.95.0 "$rust" | sort -V -C || fail "rust $rust is older than 1.95"
 find_build_packages
+if $packaging; then find_packaging_packages; fi
 $build_only || find_test_packages
 install_missing
 set_up_rocksdb

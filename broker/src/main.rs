@@ -7,13 +7,14 @@ use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, Config, Deps, StartError};
 use mq_node::listener::Bound;
 use mq_node::monitoring;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_runtime::admin_http::{self, Readiness};
+use mq_runtime::completions::Completions;
 use mq_runtime::exit::Exit;
 use mq_runtime::host_port::NAME_SERVER_VARIABLE;
 use mq_runtime::metrics::Metrics;
@@ -44,6 +45,8 @@ enum Command {
     Dump(Dump),
     /// Truncate a stopped node's log at a corrupt entry that no member can repair. Loses acknowledged data.
     AcceptDataLoss(rollback::command::Arguments),
+    /// Print a shell completion script.
+    Completions(Completions),
 }
 
 #[derive(Debug, Args)]
@@ -73,6 +76,7 @@ fn main() -> ExitCode {
         Some(Command::Dump(Dump { arguments, bodies })) => arguments.run("mqbroker", &Messages { bodies }),
         Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqbroker"),
         Some(Command::Dev(dev)) => process::run_and_exit(|| run_dev(dev)),
+        Some(Command::Completions(completions)) => completions.run(Cli::command()),
         None => process::run_and_exit(|| run(cli.run)),
     }
 }

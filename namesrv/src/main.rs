@@ -4,11 +4,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use mq_namesrv::dump::Names;
 use mq_namesrv::{Config, Deps, NameServer, StartError};
 use mq_node::monitoring;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
+use mq_runtime::completions::Completions;
 use mq_runtime::exit::Exit;
 use mq_runtime::metrics::Metrics;
 use mq_runtime::{admin_http, process};
@@ -37,6 +38,8 @@ enum Command {
     Dump(command::Arguments),
     /// Truncate a stopped node's log at a corrupt entry that no member can repair. Loses acknowledged data.
     AcceptDataLoss(rollback::command::Arguments),
+    /// Print a shell completion script.
+    Completions(Completions),
 }
 
 type NotStarted = process::NotStarted<StartError>;
@@ -46,6 +49,7 @@ fn main() -> ExitCode {
     match cli.command {
         Some(Command::Dump(arguments)) => arguments.run("mqnamesrv", &Names),
         Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqnamesrv"),
+        Some(Command::Completions(completions)) => completions.run(Cli::command()),
         None => process::run_and_exit(|| run(cli.config)),
     }
 }

@@ -12,6 +12,9 @@ pub mod random;
 pub mod shutdown;
 pub mod tasks;
 
+#[cfg(feature = "completions")]
+pub mod completions;
+
 #[cfg(feature = "server")]
 pub mod admin_http;
 #[cfg(feature = "server")]

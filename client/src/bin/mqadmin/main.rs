@@ -39,6 +39,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use error::CliResult;
+use mq_runtime::completions::Completions;
 use options::GlobalOptions;
 
 /// Administer a RaftMQ cluster.
@@ -100,6 +101,8 @@ enum Command {
     /// Create or renew a node's certificate (offline)
     #[command(name = "createCertificate")]
     CreateCertificate(certificates::CreateCertificate),
+    /// Print a shell completion script (offline)
+    Completions(Completions),
 }
 
 fn main() -> ExitCode {
@@ -129,7 +132,9 @@ fn run(cli: Cli) -> CliResult {
 /// Decides which servers a command talks to, and checks that they belong to the intended cluster.
 async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliResult<GlobalOptions> {
     match command {
-        Command::Dump(_) | Command::CreateCa(_) | Command::CreateCertificate(_) => return Ok(options),
+        Command::Completions(_) | Command::Dump(_) | Command::CreateCa(_) | Command::CreateCertificate(_) => {
+            return Ok(options);
+        }
         Command::ImportAcl(import) if import.dry_run => return Ok(options),
         _ => options.security.load()?,
     }
@@ -181,6 +186,9 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::ImportAcl(arguments) => import_acl::run(&options, &arguments).await,
         Command::CreateCa(arguments) => certificates::create_ca(&options, &arguments),
         Command::CreateCertificate(arguments) => certificates::create_certificate(&options, &arguments),
+        Command::Completions(completions) => {
+            completions.print(Cli::command()).map_err(error::CliError::failed)
+        }
     }
 }
 
