@@ -22,6 +22,7 @@ mod frontend;
 pub mod group;
 pub mod model;
 mod open_files;
+pub mod recovery;
 mod server;
 pub mod service;
 pub mod state;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use mq_broker::dump::Messages;
-use mq_broker::{Broker, Config, Deps, StartError};
+use mq_broker::{Broker, Config, Deps, StartError, recovery};
 use mq_node::listener::Bound;
 use mq_node::monitoring;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
@@ -47,6 +47,23 @@ enum Command {
     AcceptDataLoss(rollback::command::Arguments),
     /// Print a shell completion script.
     Completions(Completions),
+    /// Make this stopped node the only member of its broker groups, after a majority is lost for good. Fences the other
+    /// members and may lose acknowledged data.
+    ForceRecover(ForceRecover),
+    /// Send this broker's copy of the users and access rules to rebuilt name servers that have none.
+    RestoreUsers(ConfigArgs),
+}
+
+#[derive(Debug, Args)]
+struct ForceRecover {
+    #[command(flatten)]
+    config: ConfigArgs,
+    /// Recover only this broker group. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    group: Vec<String>,
+    /// Recover; without it, only print what may be lost.
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Debug, Args)]
@@ -75,10 +92,24 @@ fn main() -> ExitCode {
     match cli.command {
         Some(Command::Dump(Dump { arguments, bodies })) => arguments.run("mqbroker", &Messages { bodies }),
         Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqbroker"),
+        Some(Command::ForceRecover(ForceRecover { config, group, yes })) => {
+            startup::run_offline("mqbroker force-recover", || {
+                recovery::force_recover(&load(config)?, &group, yes)
+            })
+        }
+        Some(Command::RestoreUsers(config)) => {
+            startup::run_offline("mqbroker restore-users", || recovery::restore_users(&load(config)?))
+        }
         Some(Command::Dev(dev)) => process::run_and_exit(|| run_dev(dev)),
         Some(Command::Completions(completions)) => completions.run(Cli::command()),
         None => process::run_and_exit(|| run(cli.run)),
     }
+}
+
+fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
+    let loaded = args.into_sources().load::<Config>()?;
+    loaded.settings.validate().map_err(|error| loaded.reject(&error.key, error.problem))?;
+    Ok(loaded.settings)
 }
 
 fn run(Run { mut config, namesrv }: Run) -> Result<Exit, NotStarted> {

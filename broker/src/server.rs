@@ -23,6 +23,7 @@ use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use self::ports::{Listeners, Ports};
+pub(crate) use self::start::group_config;
 use crate::cluster::{acl, admin, registration};
 use crate::config::{Config, ConfigError};
 use crate::group::disk::DiskMonitor;

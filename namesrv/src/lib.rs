@@ -21,6 +21,7 @@ mod liveness;
 mod metrics;
 pub mod name_state;
 mod node;
+pub mod recovery;
 mod route_changes;
 pub mod route_table;
 mod server;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use mq_namesrv::dump::Names;
-use mq_namesrv::{Config, Deps, NameServer, StartError};
+use mq_namesrv::{Config, Deps, NameServer, StartError, recovery};
 use mq_node::monitoring;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_runtime::completions::Completions;
@@ -40,6 +40,15 @@ enum Command {
     AcceptDataLoss(rollback::command::Arguments),
     /// Print a shell completion script.
     Completions(Completions),
+    /// Make this stopped node the only name server, after a majority is lost for good. Fences the other members and may
+    /// lose acknowledged changes.
+    ForceRecover {
+        #[command(flatten)]
+        config: ConfigArgs,
+        /// Recover; without it, only print what may be lost.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 type NotStarted = process::NotStarted<StartError>;
@@ -50,8 +59,17 @@ fn main() -> ExitCode {
         Some(Command::Dump(arguments)) => arguments.run("mqnamesrv", &Names),
         Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqnamesrv"),
         Some(Command::Completions(completions)) => completions.run(Cli::command()),
+        Some(Command::ForceRecover { config, yes }) => {
+            startup::run_offline("mqnamesrv force-recover", || recovery::force_recover(&load(config)?, yes))
+        }
         None => process::run_and_exit(|| run(cli.config)),
     }
+}
+
+fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
+    let loaded = args.into_sources().load::<Config>()?;
+    loaded.settings.validate().map_err(|error| loaded.reject(&error.key, error.problem))?;
+    Ok(loaded.settings)
 }
 
 fn run(args: ConfigArgs) -> Result<Exit, NotStarted> {

@@ -74,6 +74,12 @@ pub fn invalid_environment<E: StartFailure>(error: impl Error + Send + Sync + 's
     NotStarted::System { what: "invalid environment", source: io::Error::other(error) }
 }
 
+/// Runs a command that works on a node's settings and files, and exits the process with its result.
+pub fn run_offline(name: &str, command: impl FnOnce() -> Result<(), Box<dyn Error>>) -> ! {
+    let result = command().inspect_err(|error| eprintln!("{name}: {error}"));
+    process::exit_immediately(if result.is_ok() { Exit::Done } else { Exit::Failed })
+}
+
 /// Builds a runtime and runs `server` on it to completion.
 pub fn block_on<E: StartFailure>(
     builder: &mut tokio::runtime::Builder,

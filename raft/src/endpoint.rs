@@ -26,6 +26,7 @@ use crate::network::faults::Faults;
 use crate::network::local::{Local, Uuid};
 use crate::network::peers::Peers;
 use crate::network::presence::Presence;
+use crate::recovery::fence;
 use crate::snapshot::offers::Offers;
 use crate::types::{LogId, Raft, Vote, VoteRequest, log_id};
 use crate::witness;
@@ -162,7 +163,7 @@ impl Endpoint {
     }
 
     /// Sends a request to `member` and verifies the identity in the header of the response.
-    pub(crate) async fn request<T>(
+    pub(crate) async fn request<T: Sync>(
         &self,
         member: NodeId,
         timeout: Duration,
@@ -171,7 +172,13 @@ impl Endpoint {
     ) -> Result<T, String> {
         let rpc = async {
             self.faults.wait_for_link(member).await;
-            rpc.await.map_err(|status| status.message().to_owned())
+            let response = rpc.await;
+            if let Some(successor) = response.as_ref().err().and_then(fence::successor)
+                && let Some(owner) = self.owner()
+            {
+                fence::enforce(owner.context(), successor).await;
+            }
+            response.map_err(|status| status.message().to_owned())
         };
         let response = tokio::time::timeout(timeout, rpc).await;
         let response = response.map_err(|_| format!("no response within {timeout:?}"))??.into_inner();

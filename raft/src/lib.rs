@@ -21,6 +21,7 @@ mod membership;
 mod network;
 mod proposer;
 mod read;
+pub mod recovery;
 mod replication;
 mod sections;
 mod server;

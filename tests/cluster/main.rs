@@ -11,6 +11,7 @@ mod noise;
 mod pairs;
 mod producer;
 mod raw_client;
+mod recovery;
 mod remoting;
 mod restart;
 mod rust_consumers;

@@ -251,6 +251,8 @@ pub struct Routes {
     topics: Mutex<FxHashMap<(String, String), Vec<TopicRouteGroup>>>,
     /// The name servers' routes index up to which `topics` is complete; 0 if it is not. Locked before `topics`.
     synced_index: Mutex<u64>,
+    /// The UUID of the name servers' Raft group, which changes when they are recovered or rebuilt.
+    source: Mutex<String>,
     filled: AtomicBool,
     /// Includes local groups too.
     leaders: Mutex<FxHashMap<String, RegisteredGroup>>,
@@ -274,6 +276,7 @@ impl Routes {
             is_local,
             topics: Mutex::new(FxHashMap::default()),
             synced_index: Mutex::new(0),
+            source: Mutex::default(),
             filled: AtomicBool::new(false),
             leaders: Mutex::new(FxHashMap::default()),
             refresh_requested: Notify::new(),
@@ -442,6 +445,9 @@ impl Routes {
     async fn refresh(&self) -> Result<(), String> {
         let cluster = self.servers.get_cluster(LIST_TIMEOUT).await?;
         self.update_leaders(&cluster.groups);
+        if std::mem::replace(&mut *self.source.lock(), cluster.group_uuid.clone()) != cluster.group_uuid {
+            *self.synced_index.lock() = 0;
+        }
         if cluster.groups.len() <= 1
             || cluster.groups.iter().all(|group| (self.is_local)(&group.broker_group))
         {

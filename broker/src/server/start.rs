@@ -200,7 +200,7 @@ fn on_fatal(event: &Fatal, remaining: &AtomicUsize, shutdown: &Shutdown) {
     shutdown.fail(exit, event.to_string());
 }
 
-fn group_config(config: &Config, section: &GroupSection) -> GroupConfig {
+pub(crate) fn group_config(config: &Config, section: &GroupSection) -> GroupConfig {
     let members = section.member_configs().into_iter().zip(&section.members).map(|(listed, member)| {
         MemberConfig { client_address: addresses::client_address(config, member), ..listed }
     });

@@ -7,6 +7,7 @@ mod backlog;
 mod clients;
 mod digest;
 mod feature_level;
+mod join;
 mod kv;
 mod members;
 mod reach;

@@ -118,6 +118,7 @@ impl Registry for RegistryApi {
             stamp: Some(tables.stamp()),
             cluster: self.node.cluster.clone(),
             groups,
+            group_uuid: self.node.raft.uuid(),
             name_servers: self.node.name_servers(),
         }))
     }

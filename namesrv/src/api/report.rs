@@ -4,10 +4,11 @@
 use mq_protocol::cluster::name_result::Outcome;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{
-    FullReport, IncrementReport, MemberStatus, NameFull, NameIncrement, NameMember, NameReport, NameResult,
-    NameTopic, ReportRequest, ReportResponse, Stamp, TopicInfo,
+    FullReport, IncrementReport, MemberStatus, NameForget, NameFull, NameIncrement, NameMember, NameReport,
+    NameResult, NameTopic, ReportRequest, ReportResponse, Stamp, TopicInfo,
 };
 use mq_protocol::names;
+use mq_raft::recovery::supersedes;
 use mq_store::Term;
 
 use super::context::RequestContext;
@@ -71,6 +72,11 @@ async fn process(
 ) -> Result<ReportResponse, NameError> {
     node.liveness.lead(term, node.now_ms());
     let group = report.broker_group.clone();
+    if replaces_lost_group(node, &report) {
+        let forget = Command::Forget(NameForget { broker_group: group.clone() });
+        node.propose::<NameResult>(term, &forget, context.deadline).await?;
+        tracing::warn!(group, uuid = report.group_uuid, "a recovered broker group replaces the lost one");
+    }
     let outcome = match outcome_without_proposal(node, &report) {
         Some(outcome) => {
             // A deposed leader must not respond, or the broker group would not report to the new one.
@@ -89,6 +95,13 @@ async fn process(
     let tables = node.state.read();
     let record = tables.table.group(&group).map(|group| group.record());
     Ok(ReportResponse { name_servers, ..build_response(outcome, record, tables.stamp(), &group) })
+}
+
+/// A group that still reports is not replaced, so a mistaken recovery cannot take its routes.
+fn replaces_lost_group(node: &Node, report: &NameReport) -> bool {
+    let tables = node.state.read();
+    let record = tables.table.group(&report.broker_group).map(|group| group.record());
+    record.is_some_and(|record| record.lost && supersedes(&report.group_uuid, &record.group_uuid))
 }
 
 /// Returns the outcome of a heartbeat or a fenced report, which need no log entry. This is safe because the
@@ -130,6 +143,10 @@ fn build_response(
         stored_index: record.map_or(0, |record| record.view_index),
         stamp: Some(stamp),
         result: Some(status::result(&result)),
+        owner_uuid: record
+            .filter(|_| outcome == Outcome::OtherUuid)
+            .map(|record| record.group_uuid.clone())
+            .unwrap_or_default(),
         name_servers: Vec::new(),
     }
 }

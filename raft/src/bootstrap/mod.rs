@@ -34,6 +34,7 @@ use crate::error::{IdentityMismatch, StartError};
 use crate::log::vote;
 use crate::membership::codec::role_to_wire;
 use crate::network::local::Local;
+use crate::recovery::fence;
 
 pub(crate) use form::{Start, form};
 
@@ -63,6 +64,9 @@ impl Bootstrap {
         // Must come first: during an unfinished install the log directory may be missing without having been
         // wiped.
         mq_store::snapshot::finish_install(&files)?;
+        if let Some(successor) = fence::load(&files)? {
+            return Err(fence::error(&files, &successor).into());
+        }
         let own = config.me()?;
         let me = if config.join { 0 } else { own.id };
         let witness = config.is_witness();
@@ -227,7 +231,7 @@ impl Bootstrap {
                 true => crate::witness::log_layout(identity.segment_size, identity.frame_limit),
                 false => (identity.segment_size, identity.frame_limit),
             };
-            meta.chain_start = crc32c::crc32c(identity.group_uuid.as_bytes());
+            meta.chain_start = CommitLogConfig::for_group(meta).chain_start;
             meta.node_id = id.unwrap_or(meta.node_id);
         });
         saved.map_err(|e| e.to_string())?;

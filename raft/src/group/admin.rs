@@ -119,6 +119,10 @@ fn respond(outcome: AdminResult) -> RpcResult<wire::MemberResponse> {
         }
         Err(error) => {
             let result = result(error_code(&error), &error, false);
+            let id = match error {
+                AdminError::Member(MemberError::IsMember { id, .. }) => id,
+                _ => 0,
+            };
             let leader_address = match error {
                 AdminError::Member(MemberError::NotLeader { leader: Some(leader) })
                 | AdminError::Transfer(TransferError::NotLeader { leader: Some(leader) }) => {
@@ -126,7 +130,7 @@ fn respond(outcome: AdminResult) -> RpcResult<wire::MemberResponse> {
                 }
                 _ => String::new(),
             };
-            wire::MemberResponse { result, leader_address, ..Default::default() }
+            wire::MemberResponse { result, id, index: 0, leader_address }
         }
     }))
 }

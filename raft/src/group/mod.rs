@@ -284,6 +284,11 @@ impl RaftGroup {
         self.inner.cx.endpoint.local.uuid().to_string()
     }
 
+    /// Stops this member for good if a forced recovery has replaced its group by the one with the UUID `successor`.
+    pub async fn fence(&self, successor: &str) {
+        crate::recovery::fence::enforce(&self.inner.cx, successor).await;
+    }
+
     /// Returns the group's name.
     #[must_use]
     pub fn name(&self) -> &str {

@@ -231,7 +231,7 @@ struct Opened {
 
 fn open(inner: &Inner) -> Result<Opened, StartError> {
     let files = &inner.cx.files;
-    let log = open_log(&inner.cx)?;
+    let log = open_log(files, &inner.cx.config)?;
     let (meta, limits) = (files.meta().unwrap_or_default(), &inner.cx.config.limits);
     check_unjoined(inner, &meta, &log)?;
     // Raft reads this entry when it starts, and recovery does not check bodies that a checkpoint covers.

@@ -6,17 +6,18 @@ pub(crate) mod repair;
 pub(crate) mod storage;
 pub(crate) mod vote;
 
-use mq_store::{CommitLog, CommitLogConfig, StateStore};
+use std::sync::Arc;
 
-use crate::context::Context;
+use mq_store::{CommitLog, CommitLogConfig, GroupFiles, StateStore};
+
+use crate::config::GroupConfig;
 use crate::error::StartError;
 
 /// Opens the log without the state, first completing a snapshot install that a crash interrupted.
-pub(crate) fn open_log(cx: &Context) -> Result<CommitLog, StartError> {
-    let files = &cx.files;
+pub(crate) fn open_log(files: &Arc<GroupFiles>, group: &GroupConfig) -> Result<CommitLog, StartError> {
     mq_store::snapshot::finish_install(files)?;
     let meta = files.meta().unwrap_or_default();
-    let limits = &cx.config.limits;
+    let limits = &group.limits;
     let config = CommitLogConfig {
         ring_bytes: limits.ring_bytes,
         open_segments: limits.open_segments,
@@ -24,8 +25,8 @@ pub(crate) fn open_log(cx: &Context) -> Result<CommitLog, StartError> {
         ..CommitLogConfig::for_group(&meta)
     };
     // The log must contain every checkpointed entry. A shorter log is corrupt, not torn.
-    let covered = StateStore::covered_log(cx.fs.as_ref(), &cx.config.dir.join("state"))?;
+    let covered = StateStore::covered_log(files.fs().as_ref(), &group.dir.join("state"))?;
     let (log, report) = CommitLog::open_covered(files.clone(), config, covered)?;
-    tracing::info!(group = %cx.config.group, ?report, "log recovered");
+    tracing::info!(group = %group.group, segments = report.segments, frames = report.frames, end = %report.end, torn_bytes = report.torn_bytes, "log recovered");
     Ok(log)
 }

@@ -31,6 +31,7 @@ use crate::membership::feature_level::check_supported;
 use crate::network::convert;
 use crate::network::local::Uuid;
 use crate::read;
+use crate::recovery::fence;
 use crate::snapshot::{receive, serve};
 use crate::types::{AppendRequest, AppendResult, entry_id, log_id};
 
@@ -91,7 +92,8 @@ impl Handlers {
         let endpoint = self.endpoint(header)?;
         let from = endpoint.local.check(header, uuid).map_err(|mismatch| {
             endpoint.local.log_rejection(&mismatch);
-            Status::failed_precondition(mismatch.to_string())
+            let theirs = header.map_or("", |header| &header.group_uuid);
+            fence::attach(Status::failed_precondition(mismatch.to_string()), &endpoint.local.uuid(), theirs)
         })?;
         let level = header.filter(|_| uuid == Uuid::Equal).map_or(0, |header| header.feature_level);
         if let Err(error) = check_supported(level, endpoint.local.max_feature_level) {

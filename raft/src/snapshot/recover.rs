@@ -49,7 +49,10 @@ pub(crate) async fn recover(owner: Arc<dyn Owner>, corruption: &StoreError) -> R
     }
     tracing::warn!(group = %cx.config.group, "fetching the state from another member: {corruption}");
     let task_owner = owner.clone();
-    let opened = cx.runtime.spawn_blocking(move || open_log(task_owner.context())).await;
+    let opened = cx
+        .runtime
+        .spawn_blocking(move || open_log(&task_owner.context().files, &task_owner.context().config))
+        .await;
     let log = opened.map_err(|error| StartError::Raft(error.to_string()))??;
     let recovered = fetch_from_peers(cx, &others, &log).await;
     let stopping = log.clone();

@@ -151,7 +151,7 @@ pub struct CommitLogConfig {
     pub zero_ahead_bytes: u64,
     /// Segments held open; others are opened when they are read. Default 256.
     pub open_segments: usize,
-    /// prev_crc of the first frame: crc32c of the group UUID.
+    /// prev_crc of the first frame: crc32c of the UUID that the group was founded with.
     pub chain_start: u32,
 }
 
@@ -159,10 +159,12 @@ impl CommitLogConfig {
     /// Returns the defaults with the values that were fixed when the group was created.
     #[must_use]
     pub fn for_group(meta: &crate::GroupMeta) -> Self {
+        // A recovery appends to the UUID.
+        let founding_uuid = meta.group_uuid.split('.').next().unwrap_or_default();
         Self {
             segment_size: meta.segment_size,
             frame_limit: meta.frame_limit,
-            chain_start: crc32c::crc32c(meta.group_uuid.as_bytes()),
+            chain_start: crc32c::crc32c(founding_uuid.as_bytes()),
             ..Self::default()
         }
     }

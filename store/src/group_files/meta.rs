@@ -80,7 +80,7 @@ pub struct GroupMeta {
     pub cluster: String,
     /// Name of the group.
     pub group: String,
-    /// Generated once, at bootstrap.
+    /// Generated at bootstrap. A forced recovery or a restore adds a suffix that begins with `.`.
     pub group_uuid: String,
     /// The members at bootstrap.
     pub members: Vec<String>,

@@ -1,6 +1,7 @@
 //! Users and access rules, which the name servers own: requests for them, and this broker's copy.
 
 mod copy;
+pub(crate) mod restore;
 pub(crate) mod sync;
 
 use std::time::Instant;

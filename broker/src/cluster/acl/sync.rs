@@ -107,7 +107,7 @@ impl Poller {
             match &known.table {
                 Some(old) if revision == 0 && !old.users.is_empty() => {
                     return Err("the name servers have never had a user, so they may have been rebuilt; \
-                                the first change of users there replaces this broker's"
+                                run `mqbroker restore-users` before you change any user there"
                         .to_owned());
                 }
                 Some(old) if revision <= old.revision => {

@@ -10,6 +10,7 @@ mod feature_level;
 mod groups;
 mod import_acl;
 mod input;
+mod join;
 mod kv;
 mod members;
 mod options;
@@ -88,6 +89,9 @@ enum Command {
     Bench(bench::BenchArguments),
     #[command(flatten)]
     Member(members::MemberCommand),
+    /// Make a node started with --join a voter of all broker groups, or of the name servers, and remove its earlier member
+    #[command(name = "joinNode")]
+    JoinNode(join::JoinNode),
     #[command(flatten)]
     RocketMq(rocketmq::RocketMqCommand),
     #[command(flatten)]
@@ -181,6 +185,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::Transfer(arguments) => transfer::run(&options, arguments).await,
         Command::Bench(arguments) => bench::run(&options, arguments).await,
         Command::Member(command) => members::run(&options, command).await,
+        Command::JoinNode(arguments) => join::run(&options, &arguments).await,
         Command::RocketMq(command) => rocketmq::run(options, command).await,
         Command::User(command) => users::run(&options, command).await,
         Command::ImportAcl(arguments) => import_acl::run(&options, &arguments).await,

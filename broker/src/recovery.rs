@@ -1,0 +1,57 @@
+//! The commands for recovering from lost disks.
+
+use std::error::Error;
+use std::sync::Arc;
+
+use mq_raft::recovery::command::ForceRecover;
+use mq_raft::{GroupConfig, MakeApply};
+use mq_store::{Backend, QueueConfig};
+
+use crate::cluster::acl;
+use crate::config::Config;
+use crate::server::group_config;
+use crate::state;
+
+const CONSEQUENCES: &str = "Lost sends are never delivered, messages whose acks are lost are delivered again, and \
+                            queue offsets are reused. Topics and consumer groups return to their state at that time.";
+
+/// Makes this stopped broker the only member of the named groups, or of all its groups. Without `confirmed`, only
+/// prints what may be lost.
+///
+/// # Errors
+/// See [`ForceRecover::run`].
+pub fn force_recover(config: &Config, names: &[String], confirmed: bool) -> Result<(), Box<dyn Error>> {
+    let (groups, make_apply) = (select_groups(config, names)?, make_apply());
+    let (data, tls) = (&config.data, &config.node_tls);
+    ForceRecover { data, tls, groups, make_apply, consequences: CONSEQUENCES, confirmed }.run()
+}
+
+/// Sends this broker's copy of the users and rules to name servers that have no users.
+///
+/// # Errors
+/// Fails if there is no copy, or if the name servers are unreachable or have other users.
+pub fn restore_users(config: &Config) -> Result<(), Box<dyn Error>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (users, revision) = runtime.block_on(acl::restore::run(config))?;
+    println!("restored {users} users and their rules from this broker's copy of revision {revision}");
+    Ok(())
+}
+
+/// Returns the named groups that this node stores, or all of them.
+pub(crate) fn select_groups(config: &Config, names: &[String]) -> Result<Vec<GroupConfig>, Box<dyn Error>> {
+    let mut groups: Vec<_> = config.data_groups().map(|section| group_config(config, section)).collect();
+    if let Some(name) = names.iter().find(|name| groups.iter().all(|group| group.group != **name)) {
+        let known: Vec<_> = groups.iter().map(|group| group.group.as_str()).collect();
+        return Err(format!("this node stores no broker group {name:?}, only [{}]", known.join(", ")).into());
+    }
+    groups.retain(|group| names.is_empty() || names.contains(&group.group));
+    if groups.is_empty() {
+        return Err("this node stores no broker group".into());
+    }
+    Ok(groups)
+}
+
+/// Opens a group's state outside a running broker.
+pub(crate) fn make_apply() -> MakeApply {
+    Arc::new(|deps| Ok(Box::new(state::open(deps, (Backend::Rocks, QueueConfig::default()))?.0)))
+}
