@@ -47,8 +47,8 @@ use directory::{
 };
 use list::FileList;
 pub use list::QueueRange;
-pub(crate) use open::for_dump;
 use open::{check_applied, open_state};
+pub(crate) use open::{for_dump, open_read_only};
 use pin::Pins;
 pub use pin::{CheckpointPin, PinnedFile};
 pub use policy::CheckpointPolicy;

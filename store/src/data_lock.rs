@@ -14,8 +14,26 @@ pub struct DataLock {
 }
 
 impl DataLock {
-    /// Creates the directory if needed and locks it; [`crate::StoreError::Locked`] if another process has it.
+    /// The file that marks a data directory while a backup is restored into it.
+    pub const RESTORING: &str = "RESTORING";
+
+    /// Creates the directory if needed and locks it; [`crate::StoreError::Locked`] if another process has it. Rejects a
+    /// partly restored directory, whose groups may be missing or still have the identity of their source.
     pub fn acquire(fs: &dyn FileSystem, data_dir: &Path) -> Result<Self> {
+        let lock = Self::acquire_for_restore(fs, data_dir)?;
+        if fs.exists(&data_dir.join(Self::RESTORING))? {
+            return Err(crate::StoreError::Identity {
+                path: data_dir.to_path_buf(),
+                what: "content",
+                expected: "a complete one; repeat the restore command".to_owned(),
+                found: "an unfinished restore".to_owned(),
+            });
+        }
+        Ok(lock)
+    }
+
+    /// Like [`Self::acquire`], but accepts a partly restored directory.
+    pub fn acquire_for_restore(fs: &dyn FileSystem, data_dir: &Path) -> Result<Self> {
         create_dir_durably(fs, data_dir)?;
         let path = data_dir.join("LOCK");
         let held = fs.lock(&path)?;

@@ -198,7 +198,7 @@ fn part(name: String, count: u64, hash: Sha256) -> DigestPart {
     DigestPart { name, count, digest: hash.finalize().to_vec() }
 }
 
-fn state_parts(rows: &dyn Rows, families: &[&str]) -> Result<Vec<DigestPart>, StoreError> {
+pub(crate) fn state_parts(rows: &dyn Rows, families: &[&str]) -> Result<Vec<DigestPart>, StoreError> {
     let mut parts = Vec::new();
     for (family, name) in families.iter().enumerate() {
         let (mut hash, mut count) = (Sha256::new(), 0);

@@ -13,7 +13,7 @@
 //! ```
 
 mod fetch;
-mod manifest;
+pub(crate) mod manifest;
 pub(crate) mod offers;
 pub(crate) mod pin;
 pub(crate) mod progress;

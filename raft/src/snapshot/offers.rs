@@ -1,4 +1,6 @@
-//! Snapshots on offer to other members: their pinned data and their rate limit.
+//! Snapshots on offer to other members and to backups: their pinned data and their rate limit.
+//!
+//! Backups have their own slots and their own rate budget, so that they never delay a member's recovery.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,16 +20,25 @@ use crate::config::NodeId;
 
 /// Maximum number of concurrent offers, each to a different member.
 const OFFERS_MAX: usize = 4;
+/// Maximum number of concurrent offers to backups.
+const BACKUPS_MAX: usize = 2;
 /// Keeps the log after the snapshot pinned until replication to the receiver resumes.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Bytes of one chunk; a longer frame is a chunk of its own.
 const CHUNK: usize = 1 << 20;
 
-/// A snapshot offered to one member.
+/// Who fetches a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Receiver {
+    Member(NodeId),
+    Backup,
+}
+
+/// A snapshot offered to one receiver.
 #[derive(Debug)]
 pub(crate) struct Offer {
     pub number: u64,
-    receiver: NodeId,
+    pub receiver: Receiver,
     pub pin: Arc<CheckpointPin>,
     pub manifest: Manifest,
     log: CommitLog,
@@ -42,7 +53,8 @@ pub(crate) struct Offers {
     bytes_per_second: u64,
     /// An offer expires after this long without a request.
     ttl: Duration,
-    next_chunk: Mutex<Instant>,
+    /// When members, and when backups, may get their next chunk.
+    next_chunk: Mutex<[Instant; 2]>,
 }
 
 /// The location of an offer's files.
@@ -56,14 +68,19 @@ impl Offers {
     /// Offer numbers start at `first`, so that they differ from those before a restart.
     pub(crate) fn new(first: u64, bytes_per_second: u64, ttl: Duration) -> Self {
         let open = Mutex::new((first.max(1), BTreeMap::new()));
-        Self { open, bytes_per_second: bytes_per_second.max(1), ttl, next_chunk: Mutex::new(Instant::now()) }
+        Self {
+            open,
+            bytes_per_second: bytes_per_second.max(1),
+            ttl,
+            next_chunk: Mutex::new([Instant::now(); 2]),
+        }
     }
 
-    /// Offers a pinned checkpoint to a member, replacing any earlier offer to it. Blocks while it reads log
+    /// Offers a pinned checkpoint, replacing any earlier offer to the same member. Blocks while it reads log
     /// headers.
     pub(crate) fn offer(
         &self,
-        receiver: NodeId,
+        receiver: Receiver,
         pin: Arc<CheckpointPin>,
         source: Source,
     ) -> Result<Arc<Offer>, StoreError> {
@@ -72,10 +89,15 @@ impl Offers {
         let mut open = self.open.lock();
         let (next, offers) = &mut *open;
         remove_expired(offers);
-        offers.retain(|_, earlier| earlier.receiver != receiver);
-        if offers.len() >= OFFERS_MAX {
-            let (value, limit) = (offers.len() as u64 + 1, OFFERS_MAX as u64);
-            return Err(StoreError::Limit { what: "concurrent snapshot transfers", value, limit });
+        let is_backup = receiver == Receiver::Backup;
+        offers.retain(|_, earlier| is_backup || earlier.receiver != receiver);
+        let count = offers.values().filter(|other| (other.receiver == Receiver::Backup) == is_backup).count();
+        let (what, limit) = match receiver {
+            Receiver::Member(_) => ("concurrent snapshot transfers", OFFERS_MAX),
+            Receiver::Backup => ("concurrent backups", BACKUPS_MAX),
+        };
+        if count >= limit {
+            return Err(StoreError::Limit { what, value: count as u64 + 1, limit: limit as u64 });
         }
         let number = *next;
         *next = next.wrapping_add(1).max(1);
@@ -103,15 +125,25 @@ impl Offers {
         Some(Floor { upto, offset })
     }
 
+    /// Drops the pins of the offers that have expired.
+    pub(crate) fn release_expired(&self) {
+        remove_expired(&mut self.open.lock().1);
+    }
+
+    /// Withdraws an offer at once.
+    pub(crate) fn remove(&self, number: u64) {
+        self.open.lock().1.remove(&number);
+    }
+
     pub(crate) fn clear(&self) {
         self.open.lock().1.clear();
     }
 
     /// Waits until the rate limit allows `bytes` more.
-    pub(crate) async fn throttle(&self, bytes: usize) {
+    pub(crate) async fn throttle(&self, receiver: Receiver, bytes: usize) {
         let micros = (bytes as u64).saturating_mul(1_000_000) / self.bytes_per_second;
         let at = {
-            let mut next = self.next_chunk.lock();
+            let next = &mut self.next_chunk.lock()[usize::from(receiver == Receiver::Backup)];
             let at = (*next).max(Instant::now());
             *next = at + Duration::from_micros(micros);
             at
@@ -221,7 +253,7 @@ mod tests {
         let offers = Offers::new(1, 1 << 30, Duration::from_secs(300));
         let offer = |receiver| {
             let source = Source { log: log.clone(), fs: fs.clone(), dir: PathBuf::from("/g") };
-            offers.offer(receiver, Arc::new(store.pin().expect("a checkpoint")), source)
+            offers.offer(Receiver::Member(receiver), Arc::new(store.pin().expect("a checkpoint")), source)
         };
         let mut last = offer(2).expect("offered").number;
         for _ in 0..2 * OFFERS_MAX {
@@ -242,11 +274,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn backups_take_neither_slots_nor_bandwidth_from_members() {
+        let (fs, log, store) = group();
+        let offers = Offers::new(1, 1_000, Duration::from_secs(300));
+        let offer = |receiver| {
+            let source = Source { log: log.clone(), fs: fs.clone(), dir: PathBuf::from("/g") };
+            offers.offer(receiver, Arc::new(store.pin().expect("a checkpoint")), source).map(|it| it.number)
+        };
+        let mut numbers = Vec::from_iter((0..BACKUPS_MAX).map(|_| offer(Receiver::Backup).expect("offered")));
+        assert!(matches!(offer(Receiver::Backup), Err(StoreError::Limit { .. })));
+        numbers.extend((0..OFFERS_MAX as NodeId).map(|id| offer(Receiver::Member(id)).expect("offered")));
+        offers.throttle(Receiver::Backup, 1 << 20).await;
+        let member = offers.throttle(Receiver::Member(1), 1);
+        tokio::time::timeout(Duration::from_secs(60), member).await.expect("not behind the backup's chunk");
+        numbers.into_iter().for_each(|number| offers.remove(number));
+        assert_eq!(offers.pinned_floor(), None);
+        log.stop();
+    }
+
+    #[tokio::test]
     async fn serves_every_manifest_file_but_not_the_checkpoint_record() {
         let (fs, log, store) = group();
         let source = Source { log: log.clone(), fs, dir: PathBuf::from("/g") };
         let pin = Arc::new(store.pin().expect("a checkpoint"));
-        let offer = Offers::new(1, 1 << 30, Duration::from_secs(300)).offer(2, pin, source).expect("offered");
+        let offer = Offers::new(1, 1 << 30, Duration::from_secs(300))
+            .offer(Receiver::Member(2), pin, source)
+            .expect("offered");
         let files: Vec<_> = offer.files().collect::<Result<_, _>>().expect("readable");
         assert_eq!(files.len() + 1, offer.pin.files.len());
         for (at, file) in files.iter().enumerate() {

@@ -38,6 +38,7 @@ pub(crate) async fn follow(
         if let Err(error) = expire_staging(cx, &mut idle_since).await {
             tracing::warn!(group = %cx.config.group, %error, "failed to delete an abandoned snapshot");
         }
+        cx.endpoint.offers.release_expired();
         let floor = *floors.borrow_and_update();
         if let Some(floor) = floor
             && let Err(error) = purge_to_floor(cx, &raft, &log, &checkpoints, floor).await

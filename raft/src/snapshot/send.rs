@@ -12,7 +12,7 @@ use openraft::raft::SnapshotResponse;
 use tonic::Status;
 
 use super::pin::Pinned;
-use super::serve;
+use super::{offers, serve};
 use crate::config::NodeId;
 use crate::context::Context;
 use crate::endpoint::Endpoint;
@@ -121,7 +121,7 @@ async fn try_send(
         let membership = pin.membership.clone().into();
         return install(cx, target, &peer, wire::InstallSnapshotRequest { membership, ..request }).await;
     }
-    let offer = serve::offer(cx, target, pin).await?;
+    let offer = serve::offer(cx, offers::Receiver::Member(target), pin).await?;
     tracing::info!(%group, target, %snapshot, "sending a snapshot");
     let request = wire::InstallSnapshotRequest { offer: offer.number, ..request };
     let installed = install(cx, target, &peer, request).await;

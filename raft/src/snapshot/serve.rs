@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::manifest::{PART_LEN, VERSION, file_to_wire, segment_to_wire};
-use super::offers::{Offer, Source};
+use super::offers::{Offer, Receiver, Source};
 use crate::config::NodeId;
 use crate::context::{Context, Owner};
 use crate::membership::codec::role_to_wire;
@@ -25,14 +25,14 @@ const PARTS_QUEUED: usize = 2;
 /// A manifest part that is not yet full is sent after this time, so that the receiver does not time out.
 const PART_INTERVAL: Duration = Duration::from_millis(500);
 
-fn store_status(error: &StoreError) -> Status {
+pub(crate) fn store_status(error: &StoreError) -> Status {
     match error {
         StoreError::Limit { .. } => Status::resource_exhausted(error.to_string()),
         error => Status::unavailable(error.to_string()),
     }
 }
 
-fn stopping_status(error: impl std::fmt::Display) -> Status {
+pub(crate) fn stopping_status(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the group is stopping: {error}"))
 }
 
@@ -42,12 +42,12 @@ pub(crate) async fn offer_newest(cx: &Context, receiver: NodeId) -> Result<Arc<O
     let checkpoints = cx.endpoint.checkpoints().ok_or_else(none)?;
     let pin = checkpoints.pin().ok_or_else(none)?;
     drop(checkpoints);
-    offer(cx, receiver, Arc::new(pin)).await
+    offer(cx, Receiver::Member(receiver), Arc::new(pin)).await
 }
 
 pub(crate) async fn offer(
     cx: &Context,
-    receiver: NodeId,
+    receiver: Receiver,
     pin: Arc<mq_store::CheckpointPin>,
 ) -> Result<Arc<Offer>, Status> {
     let log =
@@ -145,11 +145,12 @@ pub(crate) async fn chunk(
     let expired = || Status::failed_precondition(format!("snapshot offer {offer_number} has expired"));
     let offer = cx.endpoint.offers.get(offer_number).ok_or_else(expired)?;
     let Some(target) = target else { return Ok(bytes::Bytes::new()) };
+    let receiver = offer.receiver;
     let read = tokio::task::spawn_blocking(move || match target {
         Target::Segment(position) => offer.segment(position as usize, offset),
         Target::File(position) => offer.file(position as usize, offset),
     });
     let bytes = read.await.map_err(stopping_status)?.map_err(|error| store_status(&error))?;
-    cx.endpoint.offers.throttle(bytes.len()).await;
+    cx.endpoint.offers.throttle(receiver, bytes.len()).await;
     Ok(bytes)
 }

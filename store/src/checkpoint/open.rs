@@ -34,7 +34,6 @@ pub(super) fn open_state(
 /// Opens the newest intact checkpoint read-only, and returns the errors of newer ones. RocksDB may write to
 /// `scratch`.
 #[expect(clippy::type_complexity, reason = "path, record and state of one checkpoint")]
-#[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs `scratch`"))]
 pub(crate) fn for_dump(
     fs: &Arc<dyn FileSystem>,
     dir: &Path,
@@ -46,23 +45,32 @@ pub(crate) fn for_dump(
         return Ok((None, problems));
     }
     for path in list(fs.as_ref(), dir)?.into_iter().rev() {
-        let opened = load_checkpoint(fs.as_ref(), &path, true).and_then(|kept| {
-            let directory = path.join(STATE);
-            let state: Result<Arc<dyn State>, _> = match fs.exists(&directory.join(MEMORY_FILE))? {
-                true => Ok(Arc::new(MemoryState::load(fs.clone(), families, &directory)?)),
-                #[cfg(feature = "rocksdb")]
-                false => Ok(Arc::new(RocksState::open_read_only(fs.clone(), families, &directory, scratch)?)),
-                #[cfg(not(feature = "rocksdb"))]
-                false => rocksdb_unavailable(&directory),
-            };
-            state.map(|state| (kept.newest.record, state))
-        });
+        let opened = load_checkpoint(fs.as_ref(), &path, true)
+            .and_then(|kept| Ok((kept.newest.record, open_read_only(fs, &path, scratch, families)?)));
         match opened {
             Ok((record, state)) => return Ok((Some((path, record, state)), problems)),
             Err(error) => problems.push(error),
         }
     }
     Ok((None, problems))
+}
+
+/// Opens a checkpoint's state read-only. RocksDB may write to `scratch`.
+#[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs `scratch`"))]
+pub(crate) fn open_read_only(
+    fs: &Arc<dyn FileSystem>,
+    checkpoint: &Path,
+    scratch: &Path,
+    families: &'static [&'static str],
+) -> Result<Arc<dyn State>, StoreError> {
+    let directory = checkpoint.join(STATE);
+    match fs.exists(&directory.join(MEMORY_FILE))? {
+        true => Ok(Arc::new(MemoryState::load(fs.clone(), families, &directory)?)),
+        #[cfg(feature = "rocksdb")]
+        false => Ok(Arc::new(RocksState::open_read_only(fs.clone(), families, &directory, scratch)?)),
+        #[cfg(not(feature = "rocksdb"))]
+        false => rocksdb_unavailable(&directory),
+    }
 }
 
 #[cfg(feature = "rocksdb")]

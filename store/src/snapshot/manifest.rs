@@ -88,9 +88,9 @@ impl Manifest {
         }
         for pair in self.segments.windows(2) {
             let (before, next) = (&pair[0], &pair[1]);
-            let follows = next.base.0 == before.base.0 + segment_size
+            let follows = Some(next.base.0) == before.base.0.checked_add(segment_size)
                 && next.prev_crc == before.chain
-                && next.first.index.0 == before.last.index.0 + 1;
+                && Some(next.first.index.0) == before.last.index.0.checked_add(1);
             if !follows {
                 return invalid(format!("a segment after {before:?}"), format!("{next:?}"));
             }

@@ -1,0 +1,52 @@
+//! The `restore` command.
+
+use std::error::Error;
+use std::path::Path;
+
+use mq_protocol::cluster::{NameForget, NameKv};
+use mq_protocol::feature_level::FORGET_BROKER_GROUP;
+use mq_raft::backup::Restore;
+use mq_remoting::routes::{GATEWAYS, MEMBER_PORTS};
+use mq_store::{EncodedItem, State};
+
+use crate::command::Command;
+use crate::config::Config;
+use crate::recovery::make_apply;
+use crate::state_machine::{FAMILIES, GROUPS, KV};
+
+/// Restores the name servers' group from the backup in `from`, with this stopped name server as its only member.
+///
+/// # Errors
+/// See [`Restore::run`].
+pub fn restore(config: &Config, from: &Path) -> Result<(), Box<dyn Error>> {
+    let (data, groups, make_apply) = (&config.data, vec![config.group()], make_apply(config));
+    Restore { from, data, groups, name_server: true, families: FAMILIES, make_apply, detach }.run()
+}
+
+/// Returns the commands that delete every address of the source's brokers, which may still run. The restored brokers
+/// register as new groups.
+fn detach(state: &dyn State, level: u32) -> Result<Vec<EncodedItem>, Box<dyn Error>> {
+    if level < FORGET_BROKER_GROUP {
+        return Err(format!(
+            "the routes of the source cannot be deleted at feature level {level}, below {FORGET_BROKER_GROUP}; \
+             start empty name servers instead"
+        )
+        .into());
+    }
+    let mut commands = Vec::new();
+    state.scan(GROUPS, &[], None, &mut |key, _| {
+        commands
+            .push(Command::Forget(NameForget { broker_group: String::from_utf8_lossy(key).into_owned() }));
+        true
+    })?;
+    state.scan(KV, &[], None, &mut |key, _| {
+        if let Some((namespace @ (MEMBER_PORTS | GATEWAYS), key)) =
+            String::from_utf8_lossy(key).split_once('\0')
+        {
+            let (namespace, key) = (namespace.to_owned(), key.to_owned());
+            commands.push(Command::Kv(NameKv { namespace, key, value: None, expected: None }));
+        }
+        true
+    })?;
+    Ok(commands.iter().map(Command::encode).collect())
+}
