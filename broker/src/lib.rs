@@ -23,6 +23,7 @@ pub mod group;
 pub mod model;
 mod open_files;
 pub mod recovery;
+pub mod restore;
 mod server;
 pub mod service;
 pub mod state;

@@ -52,6 +52,17 @@ enum Command {
     ForceRecover(ForceRecover),
     /// Send this broker's copy of the users and access rules to rebuilt name servers that have none.
     RestoreUsers(ConfigArgs),
+    /// Restore broker groups from a backup into an empty data directory, with this node as their only member.
+    Restore {
+        #[command(flatten)]
+        config: ConfigArgs,
+        /// The directory that `mqadmin backup` wrote.
+        #[arg(long, value_name = "DIR")]
+        from: std::path::PathBuf,
+        /// Restore only this broker group. May be repeated.
+        #[arg(long, value_name = "NAME")]
+        group: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -100,6 +111,9 @@ fn main() -> ExitCode {
         Some(Command::RestoreUsers(config)) => {
             startup::run_offline("mqbroker restore-users", || recovery::restore_users(&load(config)?))
         }
+        Some(Command::Restore { config, from, group }) => startup::run_offline("mqbroker restore", || {
+            mq_broker::restore::restore(&load(config)?, &from, &group)
+        }),
         Some(Command::Dev(dev)) => process::run_and_exit(|| run_dev(dev)),
         Some(Command::Completions(completions)) => completions.run(Cli::command()),
         None => process::run_and_exit(|| run(cli.run)),

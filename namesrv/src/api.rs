@@ -83,6 +83,7 @@ fn routes(node: &Arc<Node>) -> Routes {
     let find = move |name: &str| {
         if name.is_empty() || name == group.name() { Some(group.clone()) } else { witnesses.named(name) }
     };
+    let backup = mq_raft::backup::service(Arc::new(find.clone()), crate::state_machine::FAMILIES);
     let members = mq_raft::member_admin(Arc::new(find));
     Routes::new(registry.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(kv.max_decoding_message_size(REQUEST_BYTES_MAX))
@@ -92,6 +93,7 @@ fn routes(node: &Arc<Node>) -> Routes {
         )
         .add_service(AclSyncServer::new(acl::AclApi { node: node.clone() }))
         .add_service(members)
+        .add_service(backup)
         .add_service(RegistryAdminServer::new(registry::RegistryApi { node: node.clone() }))
         .add_service(messaging.max_decoding_message_size(REQUEST_BYTES_MAX))
 }

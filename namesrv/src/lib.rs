@@ -22,6 +22,7 @@ mod metrics;
 pub mod name_state;
 mod node;
 pub mod recovery;
+pub mod restore;
 mod route_changes;
 pub mod route_table;
 mod server;

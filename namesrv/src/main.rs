@@ -49,6 +49,15 @@ enum Command {
         #[arg(long)]
         yes: bool,
     },
+    /// Restore users, rules and key-value settings from a backup into an empty data directory, with this node as the
+    /// only name server.
+    Restore {
+        #[command(flatten)]
+        config: ConfigArgs,
+        /// The directory that `mqadmin backup` wrote.
+        #[arg(long, value_name = "DIR")]
+        from: std::path::PathBuf,
+    },
 }
 
 type NotStarted = process::NotStarted<StartError>;
@@ -61,6 +70,9 @@ fn main() -> ExitCode {
         Some(Command::Completions(completions)) => completions.run(Cli::command()),
         Some(Command::ForceRecover { config, yes }) => {
             startup::run_offline("mqnamesrv force-recover", || recovery::force_recover(&load(config)?, yes))
+        }
+        Some(Command::Restore { config, from }) => {
+            startup::run_offline("mqnamesrv restore", || mq_namesrv::restore::restore(&load(config)?, &from))
         }
         None => process::run_and_exit(|| run(cli.config)),
     }

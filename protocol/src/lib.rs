@@ -5,6 +5,7 @@
 //! never panic.
 
 pub mod acl;
+pub mod backup;
 pub mod command;
 mod consumer_group;
 pub mod convert;

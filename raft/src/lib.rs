@@ -4,6 +4,7 @@
 //! crate that depends on openraft, and it exposes no openraft types.
 
 mod apply;
+pub mod backup;
 mod bootstrap;
 mod capacity;
 mod clock;

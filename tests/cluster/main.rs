@@ -1,6 +1,7 @@
 //! Tests that run real processes. See `tests/README.md`.
 
 mod addresses;
+mod backup;
 mod cluster_objects;
 mod cluster_script;
 mod group_outage;

@@ -38,6 +38,8 @@ fn listed(path: &'static str) -> Option<Rule> {
         "BrokerAdmin" | "PlacementAdmin" | "QueueSharing" => resources(name).or_else(|| broker(name))?,
         "MemberAdmin" => members(name)?,
         "Registry" | "RegistryAdmin" | "Kv" | "AclAdmin" => name_server(name)?,
+        // A backup contains every message and every secret.
+        "Backup" => (Class::Waiting, Needs::Fixed(R::SUPER)),
         "Forwarding" | "AclSync" | "RaftControl" | "RaftAppend" | "RaftBulk" => fixed(R::NODE),
         _ => return None,
     };

@@ -52,6 +52,7 @@ pub(crate) fn routes(
     let find = move |name: &str| {
         groups.witnesses.named(name).or_else(|| Some(groups.group(name).ok()?.raft.clone()))
     };
+    let backup = mq_raft::backup::service(Arc::new(find.clone()), crate::state::FAMILIES);
     let members = mq_raft::member_admin(Arc::new(find));
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())
@@ -59,6 +60,7 @@ pub(crate) fn routes(
         .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(sharing.clone())
+        .add_service(backup)
         .add_service(members);
     let guarded = |routes| GuardedRoutes::new(routes, Arc::clone(&admin.broker.guard), REQUEST_BYTES_MAX);
     (guarded(Routes::new(messaging).add_service(sharing)), guarded(api))

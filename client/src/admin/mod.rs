@@ -4,6 +4,7 @@
 
 mod acl;
 mod backlog;
+mod backup;
 mod clients;
 mod digest;
 mod feature_level;
@@ -28,6 +29,7 @@ use crate::core::{Core, method};
 use crate::error::{Cause, ConfigError};
 use request::status_cause;
 
+pub use backup::GroupCopy;
 pub use clients::{ConnectedClient, ConnectedClients};
 pub use digest::{Difference, DigestReport, MemberDigest, comparable};
 pub use kv::{KvChange, KvListing};

@@ -155,6 +155,7 @@ fn cluster_rpcs() -> Rows {
         (UPDATE_CLUSTER, rpc("RegistryAdmin/ForgetBrokerGroup", message!(c::ForgetBrokerGroupRequest { broker_group: "absent" }))),
         (Super, rpc("AclAdmin/ChangeAcl", message!(c::ChangeAclRequest { changes: new_user("new", "All *") }))),
         (Super, rpc("AclAdmin/ListUsers", ())),
+        (Super, rpc("Backup/CopyGroup", message!(c::CopyGroupRequest { group: "absent" }))),
         (Node, rpc("AclSync/GetAclTable", ())),
     ];
     // These name no Raft group, so a node rejects them without acting.

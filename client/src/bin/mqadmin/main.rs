@@ -1,5 +1,6 @@
 //! `mqadmin`: the command-line tool for administering a cluster and sending and receiving messages.
 
+mod backup;
 mod bench;
 mod broker_group;
 mod certificates;
@@ -81,6 +82,8 @@ enum Command {
     /// Verify that the replicas of every group are identical; exits with 1 if they differ
     #[command(name = "verify", visible_alias = "digest")]
     Verify(verify::VerifyArguments),
+    /// Back up a running cluster into a directory, or verify such a backup
+    Backup(backup::BackupArguments),
     /// Print the identity, log and state in a stopped node's data directory (read-only)
     Dump(dump::DumpArguments),
     /// Transfer leadership of a broker group to another member
@@ -140,6 +143,7 @@ async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliRes
             return Ok(options);
         }
         Command::ImportAcl(import) if import.dry_run => return Ok(options),
+        Command::Backup(backup) if backup.is_offline() => return Ok(options),
         _ => options.security.load()?,
     }
     let brokers_take_precedence = match command {
@@ -181,6 +185,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::Send(arguments) => send::run(&options, arguments).await,
         Command::Receive(arguments) => receive::run(&options, arguments).await,
         Command::Verify(arguments) => verify::run(&options, arguments).await,
+        Command::Backup(arguments) => backup::run(&options, arguments).await,
         Command::Dump(arguments) => dump::run(&options, &arguments),
         Command::Transfer(arguments) => transfer::run(&options, arguments).await,
         Command::Bench(arguments) => bench::run(&options, arguments).await,
