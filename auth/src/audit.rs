@@ -28,8 +28,8 @@ pub struct AuditedChange {
 }
 
 impl AuditedChange {
-    /// `details` must not contain a secret.
-    pub(crate) fn new(caller: Caller, operation: &'static str, mut details: String) -> Self {
+    /// Begins an entry. `details` must not contain a secret.
+    pub fn new(caller: Caller, operation: &'static str, mut details: String) -> Self {
         if details.len() > DETAILS_MAX {
             details.truncate(details.floor_char_boundary(DETAILS_MAX));
             details.push_str(" (truncated)");
@@ -38,7 +38,7 @@ impl AuditedChange {
     }
 
     /// Logs the change with the code of its response. The message is left out, since it may quote the request.
-    pub(crate) fn finish(mut self, is_ok: bool, code: impl std::fmt::Display) {
+    pub fn finish(mut self, is_ok: bool, code: impl std::fmt::Display) {
         self.result = if is_ok { "ok".to_owned() } else { format!("error {code}") };
     }
 }

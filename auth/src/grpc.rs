@@ -1,6 +1,7 @@
 //! Puts the guard in front of gRPC services.
 
 mod body;
+mod local;
 mod rules;
 
 use std::convert::Infallible;

@@ -153,14 +153,30 @@ impl Guard {
         !self.enforces(requirement) || self.decide(caller, requirement).is_ok()
     }
 
-    /// Decides on a request for `/metrics`, which carries HTTP Basic credentials.
-    fn admit_metrics(&self, authorization: Option<&str>, peer: SocketAddr) -> Result<(), Denial> {
+    /// Identifies the sender of an HTTP request by its Basic credentials.
+    fn authenticate_basic(&self, authorization: Option<&str>, peer: SocketAddr) -> Caller {
         let basic = authorization.and_then(|header| header.split_once(' '));
         let encoded =
             basic.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic")).map(|(_, rest)| rest.trim());
         let text = encoded.and_then(|encoded| String::from_utf8(STANDARD.decode(encoded).ok()?).ok());
         let (name, secret) = text.as_deref().and_then(|text| text.split_once(':')).unwrap_or_default();
-        let caller = self.authenticate(name, Some(peer), |key| key.is_same(&SigningKey::new(secret)));
+        self.authenticate(name, Some(peer), |key| key.is_same(&SigningKey::new(secret)))
+    }
+
+    /// Returns the user whose HTTP Basic credentials a browser has sent. Permissive mode needs them too, because a
+    /// browser sends none until it is rejected. For the same reason only wrong credentials are recorded.
+    pub fn log_in(&self, authorization: Option<&str>, peer: SocketAddr) -> Result<Caller, Denial> {
+        let caller = self.authenticate_basic(authorization, peer);
+        let Err(denial) = self.decide(&caller, &Requirement::USER) else { return Ok(caller) };
+        if authorization.is_some() {
+            self.metrics.denied(denial.kind);
+            self.denials.record(&caller, "console login", &denial, true);
+        }
+        Err(denial)
+    }
+
+    fn admit_metrics(&self, authorization: Option<&str>, peer: SocketAddr) -> Result<(), Denial> {
+        let caller = self.authenticate_basic(authorization, peer);
         self.authorize(&caller, "/metrics", &Requirement::cluster(Actions::GET))
     }
 
