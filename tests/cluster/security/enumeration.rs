@@ -100,9 +100,12 @@ impl Kind {
         let services = match self {
             Self::Client => "MessagingService QueueSharing",
             Self::BrokerApi => {
-                "MessagingService QueueSharing BrokerAdmin PlacementAdmin Forwarding MemberAdmin"
+                "MessagingService QueueSharing BrokerAdmin PlacementAdmin Forwarding MemberAdmin \
+                 MessageAdmin ClientAdmin SettingsAdmin Backup"
             }
-            Self::NameApi => "MessagingService Registry RegistryAdmin Kv AclAdmin AclSync MemberAdmin",
+            Self::NameApi => {
+                "MessagingService Registry RegistryAdmin Kv AclAdmin AclSync MemberAdmin SettingsAdmin Backup"
+            }
             Self::Raft => "RaftControl RaftAppend RaftBulk",
             Self::Remoting => "",
         };
