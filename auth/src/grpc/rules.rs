@@ -37,6 +37,7 @@ fn listed(path: &'static str) -> Option<Rule> {
         "MessagingService" => messaging(name)?,
         "BrokerAdmin" | "PlacementAdmin" | "QueueSharing" => resources(name).or_else(|| broker(name))?,
         "MemberAdmin" => members(name)?,
+        "ClientAdmin" if name == "ListAllClients" => fixed(R::cluster(A::GET)),
         "Registry" | "RegistryAdmin" | "Kv" | "AclAdmin" => name_server(name)?,
         // A backup contains every message and every secret.
         "Backup" => (Class::Waiting, Needs::Fixed(R::SUPER)),

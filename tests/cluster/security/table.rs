@@ -99,6 +99,7 @@ fn broker_rpcs(offset: u64) -> Rows {
         // Clients find leaders with it.
         (AnyUser, rpc(&admin("GetStatus"), ())),
         (GET_CLUSTER, rpc(&admin("GetConfig"), ())),
+        (GET_CLUSTER, rpc("ClientAdmin/ListAllClients", ())),
         (Rules("Create Topic:new"), rpc(&admin("PutTopic"), new_topic())),
         (Rules("Create Topic:new"), rpc("PlacementAdmin/PlaceTopic", message!(c::PlaceTopicRequest { topic: new_topic() }))),
         (Rules("Delete Topic:old"), rpc(&admin("DeleteTopic"), message!(c::DeleteTopicRequest { name: "old" }))),
