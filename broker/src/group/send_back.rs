@@ -50,10 +50,7 @@ impl BrokerGroup {
         let (source, stored) = self.read_delivered(request.physical_offset, deadline).await?;
         (request.authorize)(&source)?;
         let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
-        let retries = match stored.attempts_before {
-            0 => u32::try_from(record.reconsume_times).unwrap_or(0),
-            attempts => attempts,
-        };
+        let retries = stored.failed_attempts(&record);
         let retries_max = request.retries_max.unwrap_or(group.max_attempts.saturating_sub(1));
         let delay_ms = match u64::try_from(request.delay_level) {
             _ if retries >= retries_max => None,

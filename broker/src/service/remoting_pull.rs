@@ -241,6 +241,7 @@ impl BrokerService {
         let read = QueueRead {
             offset: pull.offset,
             filter: &filter,
+            reader: view.group(&pull.source.group.namespace, &pull.source.group.name).map(|group| group.id),
             batch: pull.batch.min(self.config.limits.default_receive_batch() as usize),
             max_bytes: pull.max_bytes,
             report_skipped: true,

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use super::dispatch::{self, Dispatch, Rebuild};
 use super::keys::FAMILIES;
 use super::machine::{Effects, Machine, Skipped, Windows};
-use super::pointers::TIMER_FAMILIES;
+use super::pointers::{OUTCOME_FAMILIES, TIMER_FAMILIES};
 use super::queue_ranges::{self, StateQueues};
 use super::records::RecordReader;
 use super::retention::LogFloor;
@@ -143,21 +143,21 @@ fn open_parts(
         Arc::new(view)
     };
     let timers = schedule(TIMER_FAMILIES, &machine.timers, previous.map(|previous| &previous.timers));
-    let halves = schedule(HALF_FAMILIES, &machine.halves, previous.map(|previous| &previous.halves));
-    let expired = schedule(EXPIRED_FAMILIES, &machine.expired, None);
     #[cfg(feature = "seeded-bugs")]
     timers.forget_up_to(log.last().map_or(0, |last| last.index.0));
     let shared = Arc::new(Shared {
         log,
         records,
         timers,
-        halves,
-        expired,
+        halves: schedule(HALF_FAMILIES, &machine.halves, previous.map(|previous| &previous.halves)),
+        expired: schedule(EXPIRED_FAMILIES, &machine.expired, None),
+        outcomes: ScheduleView::new(&state, OUTCOME_FAMILIES, Arc::default()),
         queues: queues.clone(),
         index,
         catalog: Arc::clone(&machine.catalog),
         deliveries: Arc::clone(&machine.deliveries),
         members: Arc::clone(&machine.members),
+        redriven: Arc::clone(&machine.redriven),
         retained: Arc::clone(&machine.retained),
         arrivals: Arc::clone(&arrivals),
         digests: Arc::default(),

@@ -56,7 +56,7 @@ impl DeadLetter {
         bytes
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = KeyReader(bytes);
         let key = ProgressKey::decode(&mut reader)?;
         let (queue_offset, deliver_index) = (reader.u64()?, reader.u64()?);

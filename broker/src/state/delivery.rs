@@ -385,6 +385,13 @@ impl Deliveries {
         self.settle_below(key, u64::MAX, batch);
     }
 
+    /// Moves a cursor that is at `offset` past it, so that a message for another group does not count as lag.
+    pub(crate) fn skip_if_next(&mut self, key: ProgressKey, offset: u64, batch: &mut WriteBatch) {
+        if self.queues.get(&key).is_some_and(|progress| progress.cursor == offset && !progress.fenced) {
+            self.update_cursor(key, batch, |progress| progress.cursor += 1);
+        }
+    }
+
     /// Recomputes which deliveries are on their last attempt after `max_attempts` changed.
     pub(crate) fn set_max_attempts(&mut self, group: GroupRef, max_attempts: u32, batch: &mut WriteBatch) {
         let begin = ProgressKey { group, ..ProgressKey::LEAST };

@@ -10,7 +10,7 @@ use super::groups::GroupRecord;
 use super::keys::{
     CHECKS, CURSORS, DEDUP, DELAYED, EXPIRED, EXPIRED_TIMES, GROUPS, HALVES, IN_FLIGHT, LOCK_PREFIX,
     MEMBER_PREFIX, META, OUTCOME_TIMES, OUTCOMES, PINS, PRODUCER_RESULTS, PRODUCERS, QUEUE_RANGES, QUEUES,
-    RELOCATIONS, SEGMENTS, SKIPPED, TIMERS, TOPICS, UNPLACED,
+    REDRIVEN_PREFIX, RELOCATIONS, SEGMENTS, SKIPPED, TIMERS, TOPICS, UNPLACED,
 };
 use super::members::Member;
 use super::topics::TopicRecord;
@@ -142,6 +142,11 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
     }
     if let Some(key) = in_meta(LOCK_PREFIX) {
         return describe_lock(key, value, line);
+    }
+    if let Some(mut key) = in_meta(REDRIVEN_PREFIX) {
+        let line =
+            add(line.with("name", "redriven".to_owned()), &mut key, &[&QUEUE[..], &[("first", 8)]].concat());
+        return add(line, &mut &*value, &[("next", 8)]);
     }
     let (key_fields, value_fields, repeated) = layout(family);
     let (mut key, mut value) = (key, value);

@@ -21,6 +21,7 @@
 //!                   "delayed", "outcomes", "halves", "given_up"   entry count u64
 //!                   "member/", group, incarnation, client id  log index u64, store time u64, ConsumerRegistration
 //!                   "lock/", cursor key                       see `locks`
+//!                   "redriven/", queue key, offset u64        see `redrive`
 //!
 //! schedules (see `schedule`), by id and by time:
 //! delayed, timers            delayed messages and send-backs, by due time; see `pointers`, `send_back`
@@ -110,6 +111,7 @@ pub(crate) const HALVES_COUNT: &[u8] = b"halves";
 pub(crate) const EXPIRED_COUNT: &[u8] = b"given_up";
 pub(crate) const MEMBER_PREFIX: &[u8] = b"member/";
 pub(crate) const LOCK_PREFIX: &[u8] = b"lock/";
+pub(crate) const REDRIVEN_PREFIX: &[u8] = b"redriven/";
 
 /// Reads big-endian numbers from the front of a slice.
 #[derive(Clone, Copy)]

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mq_protocol::cluster::{QueueLockCommand, item_result::Code};
-use mq_store::{State, WriteBatch};
+use mq_store::{State, StoreError, WriteBatch};
 
 use super::keys::{KeyReader, LOCK_PREFIX, META, ProgressKey};
 use super::types::{MachineError, load_prefix};
@@ -50,6 +50,12 @@ impl Lock {
 
 fn row_key(key: &ProgressKey) -> Vec<u8> {
     [LOCK_PREFIX, &key.encode()].concat()
+}
+
+/// Returns the client that holds a lock at lease time `now`. Blocks on disk I/O.
+pub(super) fn holder(state: &dyn State, key: &ProgressKey, now: u64) -> Result<Option<String>, StoreError> {
+    let lock = state.get(META, &row_key(key))?.and_then(|value| Lock::decode(&value));
+    Ok(lock.filter(|lock| now < lock.expires).map(|lock| lock.client_id))
 }
 
 /// The unexpired locks of all consumer groups.

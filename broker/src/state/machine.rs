@@ -9,6 +9,7 @@
 mod consume;
 mod members;
 mod pending;
+mod redrive;
 mod resources;
 mod results;
 mod send_back;
@@ -40,6 +41,7 @@ use super::pins::PinnedRecords;
 use super::pointers::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES};
 use super::producers::{MAX_PRODUCERS, Producers, SequenceCheck};
 use super::queue_ranges::{self, SegmentQueueRanges};
+use super::redrive::Redriven;
 use super::retention::{LogFloor, Retained};
 use super::schedule::Schedule;
 use super::topics::Topics;
@@ -113,6 +115,7 @@ pub(crate) struct Machine {
     pub catalog: Arc<RwLock<Catalog>>,
     pub deliveries: Arc<Mutex<Deliveries>>,
     pub members: Arc<RwLock<Members>>,
+    pub redriven: Arc<RwLock<Redriven>>,
 }
 
 impl Machine {
@@ -142,6 +145,7 @@ impl Machine {
             catalog: Arc::new(RwLock::new(catalog)),
             deliveries: Arc::new(Mutex::new(Deliveries::load(state)?)),
             members: Arc::new(RwLock::new(Members::load(state)?)),
+            redriven: Arc::new(RwLock::new(Redriven::load(state)?)),
         })
     }
 
@@ -247,6 +251,9 @@ impl Machine {
                 effects.wake.insert(queue.topic_id);
             }
         }
+        self.redriven
+            .write()
+            .forget(|queue, end| raised.get(&queue).is_some_and(|(_, min)| end <= *min), batch);
         let starts_at_latest = |group| self.groups.get(group).is_some_and(|group| group.from_latest);
         let lost = self.deliveries.lock().raise(&raised, starts_at_latest, batch);
         let mut retained = self.retained.write();

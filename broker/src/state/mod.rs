@@ -23,6 +23,7 @@ pub(crate) mod pointers;
 mod producers;
 mod queue_ranges;
 mod records;
+pub(crate) mod redrive;
 mod retention;
 pub(crate) mod schedule;
 pub(crate) mod send_back;

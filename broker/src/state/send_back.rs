@@ -24,7 +24,7 @@ pub(crate) struct SentBack<'a> {
     pub overlay: &'a [u8],
 }
 
-pub(super) fn id(source_offset: u64, topic_id: u32) -> ItemId {
+pub(crate) fn id(source_offset: u64, topic_id: u32) -> ItemId {
     ItemId { index: MARK | source_offset, item: topic_id }
 }
 

@@ -14,9 +14,12 @@ use tokio::sync::watch;
 use super::catalog::{Catalog, ChangedTopics, SubscriptionGroup, Topic};
 use super::delivery::Deliveries;
 use super::dispatch::Arrivals;
+use super::keys::ProgressKey;
+use super::locks;
 use super::members::{Member, Members};
 use super::pins::{RecordPin, is_pinned_below, pins_between};
 use super::records::RecordReader;
+use super::redrive::Redriven;
 use super::retention::{LogFloor, Retained, SealedSegment};
 use super::schedule::ScheduleView;
 
@@ -32,11 +35,14 @@ pub(crate) struct Shared {
     pub timers: Arc<ScheduleView>,
     pub halves: Arc<ScheduleView>,
     pub expired: Arc<ScheduleView>,
+    /// Its length is not maintained.
+    pub outcomes: ScheduleView,
     pub queues: QueueTable,
     pub index: Index,
     pub catalog: Arc<RwLock<Catalog>>,
     pub deliveries: Arc<Mutex<Deliveries>>,
     pub members: Arc<RwLock<Members>>,
+    pub redriven: Arc<RwLock<Redriven>>,
     pub retained: Arc<RwLock<Retained>>,
     pub arrivals: Arc<Arrivals>,
     pub digests: Arc<Digests>,
@@ -137,6 +143,11 @@ impl StateView {
         let subscribes = |member: &&Arc<Member>| member.subscription(topic).is_some();
         let latest = || members.of(group.key()).filter(subscribes).max_by_key(|member| member.index);
         members.get(group.key(), client_id).filter(subscribes).or_else(latest).cloned()
+    }
+
+    /// Returns the client that has locked a queue, at lease time `now`. Blocks on disk I/O.
+    pub(crate) fn lock_holder(&self, key: &ProgressKey, now: u64) -> Result<Option<String>, StoreError> {
+        self.shared().timers.with_state(|state| locks::holder(state, key, now))
     }
 
     /// Returns the minimum and next offset of a queue, as visible to consumers.

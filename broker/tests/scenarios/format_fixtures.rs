@@ -9,6 +9,7 @@ mod generate;
 mod generator;
 mod level_3;
 mod level_4;
+mod level_7;
 mod pending;
 mod phase;
 mod topics;
@@ -136,6 +137,9 @@ async fn check(level: u32, deleted: &[&str]) {
         pending::check(&phase).await;
         if level >= 3 {
             level_3::check(&phase).await;
+        }
+        if level >= 7 {
+            level_7::check(&phase).await;
         }
     }
     broker.stop().await;

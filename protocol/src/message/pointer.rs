@@ -36,6 +36,8 @@ pub enum Source {
     DeadLetter = 3,
     /// A remoting client sent the message back.
     SendBack = 4,
+    /// An administrator redrove a dead letter. Feature level 7.
+    Redrive = 5,
 }
 
 impl TryFrom<u8> for Source {
@@ -47,7 +49,8 @@ impl TryFrom<u8> for Source {
             2 => Ok(Self::Transaction),
             3 => Ok(Self::DeadLetter),
             4 => Ok(Self::SendBack),
-            _ => Err(FormatError::Value { what: "pointer source", found: value.into(), expected: "1 to 4" }),
+            5 => Ok(Self::Redrive),
+            _ => Err(FormatError::Value { what: "pointer source", found: value.into(), expected: "1 to 5" }),
         }
     }
 }
@@ -181,13 +184,13 @@ mod tests {
     proptest! {
         #[test]
         fn pointer_round_trips(
-            numbers in any::<(u32, u32, u32, u32, u64, i64, u32)>(), source in 1u8..=4,
+            numbers in any::<(u32, u32, u32, u32, u64, i64, u32)>(), source in 1u8..=5,
             source_key in prop::collection::vec(any::<u8>(), 0..80), overlay in prop::collection::vec(any::<u8>(), 0..80),
         ) {
             let (topic_id, incarnation, queue, target_size, target_offset, tag_hash, attempt) = numbers;
             let pointer = MessagePointer {
                 topic_id, incarnation, queue, target_size, target_offset, tag_hash,
-                source: Source::try_from(source).expect("1 to 4"), source_key: &source_key, attempt, overlay: &overlay,
+                source: Source::try_from(source).expect("1 to 5"), source_key: &source_key, attempt, overlay: &overlay,
             };
             let bytes = pointer.encode().expect("within the limits");
             prop_assert_eq!(MessagePointer::parse(&bytes), Ok(pointer));

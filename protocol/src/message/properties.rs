@@ -56,6 +56,8 @@ pub mod name {
     pub const RETRY_TOPIC: &str = "RETRY_TOPIC";
     /// The id of the first delivery of a message in a retry or dead-letter topic.
     pub const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
+    /// Retries so far. In a pointer's overlay, it replaces the count in the record.
+    pub const RECONSUME_TIME: &str = "RECONSUME_TIME";
     /// The client that waits for the reply to a message.
     pub const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
 }

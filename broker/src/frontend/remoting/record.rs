@@ -9,6 +9,7 @@ use mq_protocol::message::{Record, RecordBuilder};
 use mq_remoting::compression::{self, Reader};
 
 use super::{Call, Result};
+use crate::group::consume::read::reconsume_times;
 use crate::model::{BrokerError, Delivery};
 
 const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
@@ -57,7 +58,7 @@ fn rewrite(
         born_host: record.born_host,
         store_host,
         reconsume_times: match delivery.attempt {
-            0 | 1 => record.reconsume_times,
+            0 | 1 => reconsume_times(&record, &delivery.overlay),
             attempt => (attempt - 1).try_into().unwrap_or(i32::MAX),
         },
         prepared_offset: 0,

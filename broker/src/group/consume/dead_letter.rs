@@ -9,6 +9,7 @@ use mq_protocol::cluster::{ItemResult, TopicCommand, item_result::Code, topic_co
 use mq_protocol::command;
 use mq_protocol::message::pointer::Source;
 use mq_protocol::message::properties::{self, PropertiesBuilder, VALUE_END, name};
+use mq_protocol::message::tag::unaddressed;
 use mq_protocol::message::{MessagePointer, Record};
 use mq_protocol::token::ReceiptHandle;
 use mq_store::Term;
@@ -141,16 +142,30 @@ impl ConsumeService {
     ) -> Result<Vec<ItemResult>, BrokerError> {
         let topic = self.dead_letter_topic(term, group, deadline).await?;
         let view = self.view.clone();
-        let encoding = tokio::task::spawn_blocking(move || -> Result<Vec<EncodedItem>, BrokerError> {
-            let items = requests.iter().map(|request| encode_pointer(&view, &topic, request));
+        let encoding = tokio::task::spawn_blocking(move || -> Result<(Vec<_>, Vec<_>), BrokerError> {
+            let items = requests.iter().map(|request| {
+                let item = encode_pointer(&view, &topic, request)?;
+                Ok(item.map(|item| (request.letter.key.queue.topic_id, item)))
+            });
             items.filter_map(Result::transpose).collect()
         });
-        let items =
+        let (topics, items) =
             tokio::time::timeout_at(deadline.into(), encoding).await.map_err(|_| READ_TIMEOUT)???;
         if items.is_empty() {
             return Ok(Vec::new());
         }
-        self.propose(term, items, deadline).await
+        let results = self.propose(term, items, deadline).await?;
+        let mut counts = self.dead_lettered.lock();
+        for (topic_id, _) in topics.into_iter().zip(&results).filter(|(_, result)| result.code() == Code::Ok)
+        {
+            *counts.entry((group.id, topic_id)).or_default() += 1;
+        }
+        Ok(results)
+    }
+
+    /// Returns the deliveries dead-lettered since the last call, by consumer group id and topic id.
+    pub fn take_dead_lettered(&self) -> BTreeMap<(u32, u32), u64> {
+        std::mem::take(&mut self.dead_lettered.lock())
     }
 
     /// Returns the group's dead-letter topic, creating it if necessary.
@@ -211,7 +226,7 @@ fn encode_pointer(
         queue: 0,
         target_size: unit.size,
         target_offset: stored.target.0,
-        tag_hash: unit.tag_hash,
+        tag_hash: unaddressed(unit.tag_hash),
         source: Source::DeadLetter,
         source_key: &source_key,
         attempt: attempts.saturating_add(stored.attempts_before),

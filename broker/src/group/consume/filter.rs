@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use mq_protocol::message::properties::{self, Properties, name};
-use mq_protocol::message::tag::tag_hash;
+use mq_protocol::message::tag::{addressee, tag_hash, unaddressed};
 use mq_protocol::sql::Expression;
 
 use crate::model::BrokerError;
@@ -101,11 +101,15 @@ impl Filter {
         matches!(self.0, Kind::Sql(_))
     }
 
-    /// Returns false if the tag hash rules out a match. True is inconclusive, because hashes can collide.
-    pub(crate) fn may_match(&self, hash: i64) -> bool {
+    /// Returns false if a unit's hash rules out a match for the consumer group with the id `reader`. True is
+    /// inconclusive, because hashes can collide.
+    pub(crate) fn may_match(&self, hash: i64, reader: Option<u32>) -> bool {
+        if addressee(hash).is_some_and(|id| Some(id) != reader) {
+            return false;
+        }
         match &self.0 {
             Kind::All | Kind::Sql(_) => true,
-            Kind::Tags(tags) => tags.iter().any(|(expected, _)| *expected == hash),
+            Kind::Tags(tags) => tags.iter().any(|(expected, _)| *expected == unaddressed(hash)),
         }
     }
 
@@ -146,7 +150,7 @@ mod tests {
         let some = Filter::tags(" a||b ||").expect("two tags");
         assert!(some.matches(&tagged("a")) && some.matches(&tagged("b")));
         assert!(!some.matches(&tagged("c")) && !some.matches(b""), "an untagged message matches only `*`");
-        assert!(some.may_match(tag_hash(Some("b"))) && !some.may_match(0));
+        assert!(some.may_match(tag_hash(Some("b")), None) && !some.may_match(0, None));
         let exact = Filter::tags("A").expect("a tag");
         assert!(
             exact.matches(&tagged("A")) && !exact.matches(&tagged("a")) && !exact.matches(&tagged("A B"))
@@ -159,7 +163,7 @@ mod tests {
     fn tags_with_colliding_hashes_are_distinguished() {
         // "Aa" and "BB" have the same Java hash.
         let filter = Filter::tags("Aa").expect("one tag");
-        assert!(filter.may_match(tag_hash(Some("BB"))));
+        assert!(filter.may_match(tag_hash(Some("BB")), None));
         assert!(!filter.matches(&tagged("BB")));
         assert!(filter.matches(&tagged("Aa")));
     }
@@ -167,7 +171,7 @@ mod tests {
     #[test]
     fn sql_filter_sees_user_properties_and_tag() {
         let filter = Filter::sql("TAGS = 'a' AND price > 5").expect("a condition");
-        assert!(filter.needs_record() && filter.may_match(0) && !filter.is_all());
+        assert!(filter.needs_record() && filter.may_match(0, None) && !filter.is_all());
         assert!(filter.matches("TAGS\u{1}a\u{2}price\u{1}7\u{2}".as_bytes()));
         assert!(!filter.matches(&tagged("a")), "no price");
         assert!(Filter::sql(" ").expect("empty expression").is_all());

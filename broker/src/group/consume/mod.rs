@@ -10,6 +10,7 @@ mod cursor;
 mod dead_letter;
 mod deliver;
 mod filter;
+mod lag;
 pub(crate) mod maintenance;
 mod mode;
 mod monitor;
@@ -17,6 +18,7 @@ mod offset;
 mod pull;
 pub(crate) mod read;
 mod receive;
+pub(crate) mod redrive;
 mod reservation;
 #[cfg(feature = "seeded-bugs")]
 mod seeded_bugs;
@@ -26,6 +28,7 @@ mod skipped;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -38,8 +41,10 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 pub use crate::config::ConsumeSection;
 pub(crate) use ack::InvisibleChange;
 pub use filter::Filter;
+pub use lag::LagSummary;
 pub(crate) use mode::Mode;
 pub(crate) use monitor::{FilterConflict, breaks_fifo_order};
+pub(crate) use offset::first_stored_at;
 pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
 pub(crate) use pull::QueueRead;
@@ -115,6 +120,8 @@ pub struct ConsumeService {
     monitor: SubscriptionMonitor,
     modes: mode::Modes,
     pulls: cursor::PullCursors,
+    /// Dead letters not yet reported, by consumer group id and topic id.
+    dead_lettered: parking_lot::Mutex<BTreeMap<(u32, u32), u64>>,
 }
 
 impl std::fmt::Debug for ConsumeService {
@@ -141,6 +148,7 @@ impl ConsumeService {
             monitor: SubscriptionMonitor::default(),
             modes: mode::Modes::default(),
             pulls: cursor::PullCursors::default(),
+            dead_lettered: parking_lot::Mutex::default(),
         })
     }
 

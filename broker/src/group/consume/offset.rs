@@ -209,7 +209,7 @@ pub(super) fn queue_id(topic: &Topic, queue: u32) -> Result<QueueId, BrokerError
 
 /// Returns the first offset stored at or after `time`. Store times never decrease along a queue. Blocks on
 /// disk.
-fn first_stored_at(view: &StateView, id: QueueId, time: u64) -> Result<u64, BrokerError> {
+pub(crate) fn first_stored_at(view: &StateView, id: QueueId, time: u64) -> Result<u64, BrokerError> {
     let offset = read::binary_search(view, id, |offset| {
         read::read_at(view, id, offset)
             .map(|found| found.is_some_and(|(_, stored)| stored.store_time >= time))

@@ -43,6 +43,8 @@ pub struct Pull {
 pub(crate) struct QueueRead<'a> {
     pub offset: u64,
     pub filter: &'a Filter,
+    /// Id of the consumer group, which also gets the dead letters that were redriven for it.
+    pub reader: Option<u32>,
     /// Maximum messages, capped at 1,024.
     pub batch: usize,
     /// Maximum record bytes, unless the first record alone is larger.
@@ -59,8 +61,17 @@ impl ConsumeService {
         let Pull { namespace, group_namespace, group, topic, filter, .. } = &request;
         let Pull { offset, batch, poll_until, deadline, .. } = request;
         let max_bytes = MAX_RESPONSE_BYTES;
-        let read =
-            QueueRead { offset, filter, batch, max_bytes, report_skipped: false, poll_until, deadline };
+        let reader = self.view.group(group_namespace, group).map(|group| group.id);
+        let read = QueueRead {
+            offset,
+            filter,
+            reader,
+            batch,
+            max_bytes,
+            report_skipped: false,
+            poll_until,
+            deadline,
+        };
         let authorize = || {
             self.leader_term()?;
             let resolved =
@@ -148,7 +159,7 @@ impl ConsumeService {
         let mut next = from;
         let (mut matches, mut bytes) = (Vec::new(), 0);
         for (offset, unit) in (from..).zip(&units) {
-            let candidate = request.filter.may_match(unit.tag_hash);
+            let candidate = request.filter.may_match(unit.tag_hash, request.reader);
             let too_large =
                 candidate && !matches.is_empty() && bytes + u64::from(unit.size) > request.max_bytes;
             if matches.len() == batch || too_large {

@@ -42,6 +42,14 @@ impl StoredMessage {
         }
     }
 
+    /// Returns the deliveries that failed before the message entered this queue.
+    pub(crate) fn failed_attempts(&self, record: &Record<'_>) -> u32 {
+        match self.attempts_before {
+            0 => u32::try_from(reconsume_times(record, &self.overlay)).unwrap_or(0),
+            attempts => attempts,
+        }
+    }
+
     /// Returns the encoded properties, including the overlay.
     pub(crate) fn properties(&self) -> Result<Cow<'_, [u8]>, BrokerError> {
         let properties = Record::parse(&self.record).map_err(|error| corrupt(&error))?.properties;
@@ -56,6 +64,12 @@ impl StoredMessage {
         all.extend_from_slice(&self.overlay);
         Ok(Cow::Owned(all))
     }
+}
+
+/// Returns the retry count that a remoting consumer stored in its copy of a message, unless a redrive has replaced it.
+pub(crate) fn reconsume_times(record: &Record<'_>, overlay: &[u8]) -> i32 {
+    let replaced = properties::find(overlay, properties::name::RECONSUME_TIME);
+    replaced.and_then(|count| count.parse().ok()).unwrap_or(record.reconsume_times)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -184,7 +198,7 @@ pub(crate) fn locate(
 }
 
 /// Reads the message at a queue offset, or returns `None` if it was purged. Blocks on disk.
-pub(super) fn read_at(
+pub(crate) fn read_at(
     view: &StateView,
     id: QueueId,
     offset: u64,
@@ -195,8 +209,28 @@ pub(super) fn read_at(
     Ok(read_one(&shared.records, unit.offset)?.map(|stored| (unit, stored)))
 }
 
+/// Returns the unit at a queue offset, or `None` if that is out of range. Blocks on disk.
+pub(crate) fn unit_at(view: &StateView, id: QueueId, offset: u64) -> Result<Option<Unit>, BrokerError> {
+    if offset >= view.queue_range(id).1 {
+        return Ok(None);
+    }
+    Ok(empty_if_purged(view.shared().queues.read(id, QueueOffset(offset), 1))?.pop())
+}
+
+/// Returns the first queue offset whose item is at or after a physical offset, or the queue's end. Blocks on disk.
+pub(crate) fn first_from(view: &StateView, id: QueueId, physical: LogOffset) -> Result<u64, BrokerError> {
+    // Physical offsets increase along a queue.
+    let reached = |offset| Ok(unit_at(view, id, offset)?.is_some_and(|unit| unit.offset >= physical));
+    // The end of the queue is the usual result for a reader that follows it.
+    let (min, end) = view.queue_range(id);
+    if min == end || !reached(end - 1)? {
+        return Ok(end);
+    }
+    binary_search(view, id, reached)
+}
+
 /// Treats units that were purged after the caller checked the queue's range as an empty result.
-pub(super) fn empty_if_purged(units: Result<Vec<Unit>, StoreError>) -> Result<Vec<Unit>, BrokerError> {
+pub(crate) fn empty_if_purged(units: Result<Vec<Unit>, StoreError>) -> Result<Vec<Unit>, BrokerError> {
     match units {
         Err(StoreError::BelowMinimum { .. }) => Ok(Vec::new()),
         units => Ok(units?),

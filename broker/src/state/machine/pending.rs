@@ -4,6 +4,7 @@ use mq_protocol::cluster::{
     CheckTransactionCommand, EndTransactionCommand, ItemResult, RecallCommand, RecallResult,
     end_transaction_command::Resolution, item_result::Code,
 };
+use mq_protocol::feature_level;
 use mq_protocol::message::MessagePointer;
 use mq_protocol::message::pointer::Source;
 use mq_store::item::ItemView;
@@ -47,12 +48,15 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
         let pointer = MessagePointer::parse(&item.body).map_err(|error| undecodable(item, error))?;
+        if pointer.source == Source::Redrive && head.feature_level < feature_level::REDRIVE {
+            return Err(undecodable(item, "unknown pointer source"));
+        }
         let (queue, unit) = unit_of(head.offset, item, &pointer);
         let queue_exists = self.topics.range(queue).is_some();
         let original = LogOffset(pointer.target_offset);
         // Resolve first: removing the source entry may drop the relocation mapping.
         let record = self.pins.resolve(original)?;
-        let ended = self.end_source(&pointer, head.at(), queue_exists, batch, effects)?;
+        let ended = self.end_source(&pointer, record, head.at(), queue_exists, batch, effects)?;
         let offset = match ended.and_then(|()| self.topics.assign_to(queue, &unit)) {
             Ok(offset) => offset,
             Err(code) => {
@@ -79,6 +83,7 @@ impl Machine {
     fn end_source(
         &mut self,
         pointer: &MessagePointer<'_>,
+        record: LogOffset,
         at: LogTime,
         queue_exists: bool,
         batch: &mut WriteBatch,
@@ -95,6 +100,7 @@ impl Machine {
                 self.end_delay(pointer, batch)
             }
             Source::SendBack => Ok(Err(Code::SourceGone)),
+            Source::Redrive => Ok(self.redrive(pointer, record, batch)),
         }
     }
 

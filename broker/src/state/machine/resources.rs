@@ -45,6 +45,7 @@ impl Machine {
                     effects.removed.push((topic.id, topic.incarnation));
                 }
                 self.deliveries.lock().remove_topic(topic.id, batch);
+                self.redriven.write().forget(|queue, _| queue.topic_id == topic.id, batch);
                 self.dedup.remove_topic(topic.id, batch);
                 self.locks.forget(|key| key.queue.topic_id == topic.id, batch);
                 self.retained.write().forget(|_, topic_id| topic_id == topic.id, batch);

@@ -384,7 +384,7 @@ impl<'a> Scan<'a> {
     /// Applies the filter. Unless `read` is set, a tag filter is applied only to the tag hash.
     fn examine(&mut self, unit: &Unit, kind: Kind, read: bool) -> Result<Verdict, ReadError> {
         let filter = self.request.filter;
-        if !filter.may_match(unit.tag_hash) {
+        if !filter.may_match(unit.tag_hash, Some(self.request.resolved.group.id)) {
             return Ok(Verdict::Skip);
         }
         if !read && !filter.needs_record() {
