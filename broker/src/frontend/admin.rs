@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mq_protocol::cluster::broker_admin_server::BrokerAdmin;
+use mq_protocol::cluster::message_admin_server::MessageAdmin;
 use mq_protocol::cluster::placement_admin_server::PlacementAdmin;
 use mq_protocol::cluster::{self, CheckTransactionRequest, CheckTransactionResponse};
 use mq_protocol::headers::MEMBER;
@@ -105,7 +106,27 @@ impl PlacementAdmin for AdminFrontend {
     }
 }
 
-fn in_body<T: AdminResponse>(error: Error) -> tonic::Result<Response<T>> {
+macro_rules! message_rpcs {
+    ($($method:ident($request:ident) -> $response:ident;)+) => {
+        #[tonic::async_trait]
+        impl MessageAdmin for AdminFrontend {
+            $(async fn $method(&self, request: Request<cluster::$request>) -> tonic::Result<Response<cluster::$response>> {
+                let result = async { self.0.$method(&context::parse(&request)?, request.get_ref()).await };
+                result.await.map(Response::new).or_else(in_body)
+            })+
+        }
+    };
+}
+
+message_rpcs! {
+    get_consumer_progress(GetConsumerProgressRequest) -> GetConsumerProgressResponse;
+    read_topic(ReadTopicRequest) -> ReadTopicResponse;
+    list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse;
+    redrive_dead_letters(RedriveDeadLettersRequest) -> RedriveDeadLettersResponse;
+    explain_message(ExplainMessageRequest) -> ExplainMessageResponse;
+}
+
+pub(super) fn in_body<T: AdminResponse>(error: Error) -> tonic::Result<Response<T>> {
     let mut response = Response::new(T::default());
     context::set_error_headers(response.metadata_mut(), &error);
     *response.get_mut().result() = error.into();

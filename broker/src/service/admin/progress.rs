@@ -9,6 +9,7 @@ use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
 
 use super::AdminService;
 use crate::group::BrokerGroup;
+use crate::group::consume::read::first_from;
 use crate::group::consume::{ResetTo, Subscription};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{BrokerError, Result, resource};
@@ -136,9 +137,9 @@ impl AdminService {
             let text = format!("the report covers {queues} queues, the limit is {QUEUES_MAX}; name a topic");
             return Err(BadRequest(text).into());
         }
-        let shared = view.shared();
+        let view = view.clone();
         let report = move |selection: Selection| {
-            let queues = (0..selection.topic.queues).map(|queue| queue_progress(&shared, &selection, queue));
+            let queues = (0..selection.topic.queues).map(|queue| queue_progress(&view, &selection, queue));
             Ok(TopicProgress { queues: queues.collect::<Result<_, BrokerError>>()?, selection })
         };
         let reading = tokio::task::spawn_blocking(move || selections.into_iter().map(report).collect());
@@ -199,8 +200,8 @@ impl AdminService {
 }
 
 /// Blocks on disk I/O.
-fn queue_progress(shared: &Shared, selection: &Selection, queue: u32) -> Result<QueueProgress, BrokerError> {
-    let Selection { consumer, topic } = selection;
+fn queue_progress(view: &StateView, selection: &Selection, queue: u32) -> Result<QueueProgress, BrokerError> {
+    let (Selection { consumer, topic }, shared) = (selection, view.shared());
     let queue = QueueId::new(topic.id, topic.incarnation, queue);
     let known = consumer.as_ref().and_then(|consumer| {
         let key =
@@ -213,16 +214,8 @@ fn queue_progress(shared: &Shared, selection: &Selection, queue: u32) -> Result<
     let (settled, delivered) = match (known, consumer) {
         (Some(known), _) => known,
         (None, Some(consumer)) if consumer.from_latest => {
-            // Physical offsets increase along a queue.
-            let (mut low, mut high) = (min, end);
-            while low < high {
-                let middle = low + (high - low) / 2;
-                match unit_at(shared, queue, middle)? {
-                    Some(unit) if unit.offset >= consumer.created_at => high = middle,
-                    _ => low = middle + 1,
-                }
-            }
-            (low, low)
+            let start = first_from(view, queue, consumer.created_at)?;
+            (start, start)
         }
         (None, _) => (min, min),
     };

@@ -23,7 +23,7 @@ use crate::state::{StateView, Topic};
 
 const RECORDS_MAX: usize = 1_000;
 /// Maximum record bytes in a response, unless the first record alone is larger.
-const BYTES_MAX: u64 = 3 << 20;
+pub(super) const BYTES_MAX: u64 = 3 << 20;
 
 impl AdminService {
     /// Reads records of a queue by offset.

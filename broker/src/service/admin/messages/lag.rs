@@ -1,0 +1,137 @@
+//! Reports the offsets and the lag of consumer groups, in pages.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mq_protocol::cluster::{
+    ConsumerGroupLag, GetConsumerProgressRequest, GetConsumerProgressResponse, TopicLag,
+};
+use mq_store::QueueId;
+
+use super::consumers::{Consumer, Kind};
+use super::{blocking, check_deadline, find_topic};
+use crate::group::BrokerGroup;
+use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
+use crate::service::admin::{AdminService, ok};
+use crate::state::keys::ProgressKey;
+use crate::state::{StateView, SubscriptionGroup, Topic};
+
+/// A page ends with the topic that reaches this many queues. Each costs two record reads.
+const PAGE_QUEUES: u32 = 1_024;
+const CLIENTS_PER_QUEUE: usize = 4;
+
+/// A consumer group with those of its topics that are on the page.
+struct Row {
+    consumer: Arc<SubscriptionGroup>,
+    topics: Vec<Arc<Topic>>,
+    /// `None` unless the request asks for clients.
+    clients: Option<Vec<Consumer>>,
+}
+
+impl AdminService {
+    /// Returns one page of the offsets and the lag of consumer groups in a broker group.
+    pub async fn get_consumer_progress(
+        &self,
+        cx: &RequestContext,
+        request: &GetConsumerProgressRequest,
+    ) -> Result<GetConsumerProgressResponse> {
+        let report = |group: Arc<BrokerGroup>, _, deadline| async move {
+            let (rows, next_page_token) = self.page(&group.open()?.view, request).await?;
+            let measure = move || rows.iter().map(|row| measure(&group, row, deadline)).collect();
+            let consumer_groups = blocking(measure).await?;
+            let now = self.broker.clock.wall_ms();
+            Ok(GetConsumerProgressResponse { result: Some(ok(false)), consumer_groups, next_page_token, now })
+        };
+        self.on_any_leader(cx, &request.group, request, report).await
+    }
+
+    /// Selects the rows of a page. A page token is the ids of the consumer group and the topic that come next.
+    async fn page(
+        &self,
+        view: &StateView,
+        request: &GetConsumerProgressRequest,
+    ) -> Result<(Vec<Row>, String)> {
+        let GetConsumerProgressRequest { namespace, consumer_group, topic, page_token, .. } = request;
+        let first = parse_token(page_token)?;
+        let named = if topic.is_empty() { None } else { Some(find_topic(view, namespace, topic)?) };
+        let mut consumers = match consumer_group.as_str() {
+            "" => view.groups(),
+            name => vec![self.consumer_group_in(view, namespace, name).await?],
+        };
+        consumers.retain(|consumer| {
+            consumer.id >= first.0 && (namespace.is_empty() || consumer.namespace == *namespace)
+        });
+        consumers.sort_unstable_by_key(|consumer| consumer.id);
+        let mut consumed = self.consumed_topics(view);
+        let (mut rows, mut queues) = (Vec::new(), 0);
+        for consumer in consumers {
+            let mut ids = consumed.remove(&consumer.id).unwrap_or_default();
+            if let Some(topic) = &named {
+                if consumer_group.is_empty() && !ids.contains(&topic.id) {
+                    continue;
+                }
+                ids = BTreeSet::from([topic.id]);
+            }
+            if queues >= PAGE_QUEUES {
+                return Ok((rows, format!("{}:0", consumer.id)));
+            }
+            queues += 1;
+            let clients = request.with_clients.then(|| self.consumers(view, &consumer));
+            let (id, mut row) = (consumer.id, Row { consumer, topics: Vec::new(), clients });
+            for topic in
+                ids.into_iter().filter(|topic| (id, *topic) >= first).filter_map(|id| view.topic_by_id(id))
+            {
+                if queues > PAGE_QUEUES {
+                    rows.push(row);
+                    return Ok((rows, format!("{id}:{}", topic.id)));
+                }
+                queues += topic.queues;
+                row.topics.push(topic);
+            }
+            rows.push(row);
+        }
+        Ok((rows, String::new()))
+    }
+}
+
+fn parse_token(token: &str) -> Result<(u32, u32), InvalidRequest> {
+    if token.is_empty() {
+        return Ok((0, 0));
+    }
+    let ids =
+        token.split_once(':').and_then(|(group, topic)| Some((group.parse().ok()?, topic.parse().ok()?)));
+    ids.ok_or_else(|| InvalidRequest::BadRequest("the page token is not from an earlier response".into()))
+}
+
+/// Blocks on disk.
+fn measure(group: &BrokerGroup, row: &Row, deadline: Instant) -> Result<ConsumerGroupLag, BrokerError> {
+    let (open, consumer) = (group.open()?, &row.consumer);
+    let mut topics = Vec::new();
+    for topic in &row.topics {
+        let mut queues = Vec::new();
+        for queue in (0..topic.queues).map(|queue| QueueId::new(topic.id, topic.incarnation, queue)) {
+            check_deadline("reading consumer progress", deadline)?;
+            let mut lag = open.consumer.queue_lag(consumer, queue)?;
+            if let Some(clients) = &row.clients {
+                let holder = open
+                    .view
+                    .lock_holder(&ProgressKey { group: consumer.key(), queue }, group.raft.lease_now())?;
+                lag.clients = holder.map_or_else(|| readers(clients, topic), |holder| vec![holder]);
+            }
+            queues.push(lag);
+        }
+        topics.push(TopicLag { namespace: topic.namespace.clone(), name: topic.name.clone(), queues });
+    }
+    Ok(ConsumerGroupLag { namespace: consumer.namespace.clone(), name: consumer.name.clone(), topics })
+}
+
+/// Returns the consumers of a queue that is not locked. Several remoting consumers divide the queues without telling the
+/// broker.
+fn readers(clients: &[Consumer], topic: &Topic) -> Vec<String> {
+    let mut readers: Vec<_> = clients.iter().filter(|client| client.filter(topic).is_some()).collect();
+    if readers.len() > 1 {
+        readers.retain(|client| client.kind != Kind::Remoting);
+    }
+    readers.into_iter().take(CLIENTS_PER_QUEUE).map(|client| client.id.clone()).collect()
+}
