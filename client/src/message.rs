@@ -364,6 +364,12 @@ impl MessageView {
         self.system().and_then(|system| system.tag.as_deref())
     }
 
+    /// Returns the topic that a dead letter came from, or `None` for any other message.
+    #[must_use]
+    pub fn original_topic(&self) -> Option<&str> {
+        Some(&self.system()?.dead_letter_queue.as_ref()?.topic)
+    }
+
     /// Returns the message group of a FIFO message.
     #[must_use]
     pub fn message_group(&self) -> Option<&str> {

@@ -42,7 +42,7 @@ pub(crate) struct ReceiveArguments {
 }
 
 /// Rejects `a | b`: no tag contains `|`, so that filter would make the group skip its whole backlog.
-fn tag_filter(text: &str) -> Result<String, &'static str> {
+pub(crate) fn tag_filter(text: &str) -> Result<String, &'static str> {
     if text.split("||").any(|tag| tag.contains('|')) {
         Err("separate tags with `||`")
     } else {
@@ -105,7 +105,7 @@ fn print(options: &GlobalOptions, message: &MessageView) -> CliResult {
     }
     let properties: serde_json::Map<_, _> =
         message.properties().map(|(name, value)| (name.to_owned(), json!(value))).collect();
-    output::json(&json!({
+    let mut value = json!({
         "message_id": message.message_id(),
         "topic": message.topic(),
         "broker_group": message.broker_group(),
@@ -116,5 +116,9 @@ fn print(options: &GlobalOptions, message: &MessageView) -> CliResult {
         "keys": message.keys(),
         "properties": properties,
         "body": String::from_utf8_lossy(message.body()),
-    }))
+    });
+    if let Some(topic) = message.original_topic() {
+        value["original_topic"] = json!(topic);
+    }
+    output::json(&value)
 }

@@ -1,0 +1,310 @@
+//! `consumerProgress`, `tail`, `dead-letter` and `explain`.
+
+use std::time::Duration;
+
+use mq_client::{FilterExpression, Message, Resolution};
+use mq_protocol::message::Record;
+use mq_remoting::{Frame, request};
+use mq_tests::{
+    Background, Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, block_on, command, wait_for,
+    wait_until,
+};
+use serde_json::{Value, json};
+
+use crate::array;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+#[test]
+fn messages_are_inspected_and_redriven() {
+    let cluster = Cluster::builder().three_groups().secure().start();
+    std::thread::scope(|scope| {
+        for check in [lag, stored_messages, redrive, ordered_messages, pending_messages] {
+            let cluster = &cluster;
+            scope.spawn(move || check(cluster));
+        }
+    });
+    follow_through_a_failover(&cluster);
+    cluster.verify_replicas();
+}
+
+fn lines(output: &str) -> Vec<Value> {
+    output.lines().map(|line| serde_json::from_str(line).expect("the output is not JSON")).collect()
+}
+
+fn numbers(output: &str) -> Vec<u64> {
+    lines(output)
+        .iter()
+        .map(|message| message["body"].as_str().and_then(|body| body.parse().ok()).expect("a number"))
+        .collect()
+}
+
+/// Returns the lag and the number of messages in flight.
+fn progress(cluster: &Cluster, options: &str) -> (Value, Value) {
+    let report = cluster.admin(&format!("consumerProgress {options}")).json();
+    assert_eq!(report["lag"] == 0, report["lag_ms"] == 0, "{report}");
+    (report["lag"].clone(), report["in_flight"].clone())
+}
+
+fn explain(cluster: &Cluster, topic: &str, group: &str, key: &str) -> Value {
+    let report = cluster.admin(&format!("explain -t {topic} -g {group} -k {key}")).json();
+    let [message] = array(&report["messages"]) else { panic!("expected one message: {report}") };
+    message.clone()
+}
+
+fn lag(cluster: &Cluster) {
+    cluster.admin("topic create --namespace shop --topic lagging --queues 1").run();
+    cluster.admin("group create --namespace shop --group slow").run();
+    let bodies = "1\n".repeat(30);
+    cluster.admin("send --namespace shop --topic lagging").write_stdin(bodies).run();
+    let own = "--namespace shop -g slow";
+    assert_eq!(progress(cluster, &format!("{own} -t lagging")), (json!(30), json!(0)));
+    let receive = "receive --namespace shop -t lagging -g slow";
+    cluster.admin(&format!("{receive} --max 1 --no-ack --invisible 1h --wait 20s")).run();
+    assert_eq!(
+        progress(cluster, own),
+        (json!(30), json!(1)),
+        "all broker groups count, whether consumed or not"
+    );
+    cluster.admin(&format!("{receive} --max 29 --wait 20s")).run();
+    assert_eq!(progress(cluster, own), (json!(1), json!(1)), "acknowledged out of order");
+    cluster.admin("consumerProgress").exits(0, "shop%slow");
+    cluster.admin(&format!("consumerProgress {own} -s true")).exits(0, "CLIENTS");
+    cluster.admin("consumerProgress -g absent").exits(3, "absent");
+}
+
+fn stored_messages(cluster: &Cluster) {
+    cluster.admin("topic create --topic stored --queues 2").run();
+    block_on(async {
+        let producer = cluster.client().build().expect("a client").producer().build().expect("a producer");
+        for number in 1..=12 {
+            let message = Message::new("stored", number.to_string()).tag(if number % 4 == 0 {
+                "rare"
+            } else {
+                "usual"
+            });
+            producer.send(message).await.expect("stored");
+            // Store times order the messages of different broker groups.
+            tokio::time::sleep(Duration::from_millis(3)).await;
+        }
+    });
+    let tail = |options: &str| cluster.admin(&format!("--json tail -t stored --no-follow {options}")).run();
+    assert_eq!(numbers(&tail("--last 5")), [8, 9, 10, 11, 12]);
+    assert_eq!(numbers(&tail("--last 2 --filter rare")), [8, 12]);
+    let time = &lines(&tail("--last 3"))[0]["stored_ms"];
+    assert_eq!(numbers(&tail(&format!("--from {time}"))), [10, 11, 12]);
+    assert_eq!(numbers(&tail("--from 1h --max 2")), [1, 2]);
+    cluster.admin("send -t stored").write_stdin(&b"\x1b[2J\xff\xc2\x9b\n"[..]).run();
+    cluster.admin("tail -t stored --no-follow --last 1").exits(0, r"\u{1b}[2J\xff\u{9b}");
+    assert_eq!(lines(&tail("--last 1"))[0]["body_hex"], "1b5b324affc29b");
+    cluster.admin("tail -t absent").exits(3, "absent");
+}
+
+fn redrive(cluster: &Cluster) {
+    cluster.admin("topic create --topic jobs --queues 2").run();
+    cluster.admin("group create --group failing --max-attempts 1").run();
+    for group in ["healthy", "late"] {
+        cluster.admin("group create --group").arg(group).run();
+    }
+    cluster.admin("send -t jobs --key first --tag red --property color=red --body 1").run();
+    cluster.send("jobs", 2..=9);
+    assert_exactly_once(&cluster.receive("-t jobs -g healthy --max 9 --wait 20s"), 9);
+    assert_eq!(explain(cluster, "jobs", "healthy", "first")["state"], "acknowledged_or_skipped");
+    cluster.receive("-t jobs -g failing --max 9 --wait 20s --no-ack --invisible 1s");
+    let list = |options: &str| cluster.admin(&format!("dead-letter list -g failing {options}")).json();
+    wait_until("all messages are dead letters", || list("")["pending"] == 9);
+    let first = list("--max 5");
+    let second = list(&format!("--max 5 --page {}", first["next_page"].as_str().expect("a token")));
+    let letters = [array(&first["dead_letters"]), array(&second["dead_letters"])].concat();
+    assert_eq!((letters.len(), &second["next_page"]), (9, &Value::Null));
+    let letter = letters.iter().find(|letter| letter["keys"] == json!(["first"])).expect("the first message");
+    assert_eq!((&letter["topic"], &letter["attempts"]), (&json!("jobs"), &json!(1)));
+    assert_eq!(explain(cluster, "jobs", "failing", "first")["state"], "dead_lettered");
+    let read = cluster.admin("receive -t %DLQ%failing -g late --max 1 --wait 20s").json();
+    assert_eq!(read["original_topic"], "jobs");
+
+    let run = |options: &str| cluster.admin(&format!("dead-letter redrive -g failing {options}")).json();
+    assert_eq!((&run("--all --dry-run")["redriven"], &list("")["pending"]), (&json!(9), &json!(9)));
+    let by_id = format!("--id {}", letter["message_id"].as_str().expect("an id"));
+    assert_eq!((&run(&by_id)["redriven"], &run(&by_id)["already_redriven"]), (&json!(1), &json!(1)));
+    assert_eq!(explain(cluster, "jobs", "failing", "first")["redriven"], true);
+    let again = cluster.admin("receive -t jobs -g failing --filter red --max 1 --wait 20s").json();
+    assert_eq!(again["message_id"], letter["message_id"]);
+    assert_eq!((&again["attempt"], &again["properties"]), (&json!(1), &json!({ "color": "red" })));
+    assert_eq!((&run("--all")["redriven"], &run("--all")["redriven"]), (&json!(8), &json!(0)));
+    assert_eq!(list("")["dead_letters"], json!([]));
+    assert_eq!(progress(cluster, "-g healthy").0, 0);
+    let mut bodies = cluster.receive("-t jobs -g failing --max 8 --wait 20s");
+    bodies.push(1);
+    assert_exactly_once(&bodies, 9);
+    assert_eq!(progress(cluster, "-g failing").0, 0);
+    assert_exactly_once(&cluster.receive("-t jobs -g late"), 9);
+    assert_exactly_once(&numbers(&cluster.admin("--json tail -t jobs --no-follow --last 100").run()), 9);
+    cluster.admin("dead-letter redrive -g failing --id unknown").exits(3, "unknown");
+}
+
+fn ordered_messages(cluster: &Cluster) {
+    cluster.admin("topic create --topic ledger --queues 1 --type FIFO").run();
+    cluster.admin("group create --group clerks --ordered").run();
+    for key in ["one", "two"] {
+        cluster
+            .admin(&format!("send -t ledger --message-group account --tag entry --key {key} --body {key}"))
+            .run();
+    }
+    cluster.admin("group create --group newcomers --ordered --from-latest").run();
+    assert_eq!(explain(cluster, "ledger", "newcomers", "one")["state"], "before_start");
+    let second = explain(cluster, "ledger", "clerks", "two");
+    assert_eq!((&second["state"], &second["ahead"]), (&json!("no_consumer"), &json!(1)));
+    block_on(async {
+        let client = cluster.client().build().expect("a client");
+        let consumer = |group: &str, tag: &str| {
+            client
+                .simple_consumer(group)
+                .subscribe("ledger", FilterExpression::tag(tag))
+                .build()
+                .expect("a consumer")
+        };
+        let clerk = consumer("clerks", "*");
+        let held = clerk.receive(1, HOUR, TIMEOUT / 3).await.expect("received").remove(0);
+        let first = explain(cluster, "ledger", "clerks", "one");
+        assert_eq!((&first["state"], &first["attempt"]), (&json!("in_flight"), &json!(1)));
+        let second = explain(cluster, "ledger", "clerks", "two");
+        assert_eq!((&second["state"], &second["blocked_by"]), (&json!("blocked"), &first["message_id"]));
+        clerk.change_invisible(&held, HOUR).await.expect("postponed");
+        assert_eq!(explain(cluster, "ledger", "clerks", "one")["state"], "waiting_for_retry");
+    });
+    cluster.admin("group create --group picky --ordered").run();
+    let _picky =
+        cluster.spawn_admin(&bin_dir(), "picky", "receive -t ledger -g picky --filter other --follow");
+    wait_until("the filter is known", || {
+        explain(cluster, "ledger", "picky", "one")["state"] == "filtered_out"
+    });
+    cluster.admin("group create --group clerks --consume-enabled false").run();
+    assert_eq!(explain(cluster, "ledger", "clerks", "two")["state"], "consumption_disabled");
+    cluster.admin("explain -t ledger -g clerks -k absent").exits(3, "no such message");
+}
+
+fn pending_messages(cluster: &Cluster) {
+    cluster.admin("topic create --topic later --type DELAY").run();
+    cluster.admin("topic create --topic payments --type TRANSACTION").run();
+    cluster.admin("group create --group patient").run();
+    block_on(async {
+        let client = cluster.client().build().expect("a client");
+        let producer = client.producer().build().expect("a producer");
+        let receipt = producer.send_after(Message::new("later", "x").key("k"), HOUR).await.expect("stored");
+        assert_eq!(explain(cluster, "later", "patient", "k")["state"], "not_due");
+        producer.recall(&receipt.recall_handle).await.expect("recalled");
+        assert_eq!(explain(cluster, "later", "patient", "k")["state"], "recalled");
+
+        let builder = client.producer().transactional(|_| async { Resolution::Unknown });
+        let producer = builder.topic("payments").start().await.expect("started");
+        for (key, commits, state) in
+            [("kept", true, "no_consumer"), ("undone", false, "transaction_rolled_back")]
+        {
+            let transaction =
+                producer.prepare(Message::new("payments", "x").key(key)).await.expect("prepared");
+            assert_eq!(explain(cluster, "payments", "patient", key)["state"], "transaction_open");
+            if commits { transaction.commit().await } else { transaction.rollback().await }.expect("ended");
+            assert_eq!(explain(cluster, "payments", "patient", key)["state"], state);
+        }
+    });
+}
+
+fn follow_through_a_failover(cluster: &Cluster) {
+    cluster.admin("topic create --topic followed").run();
+    cluster.send("followed", 1..=50);
+    let mut tail = cluster.spawn_admin(&bin_dir(), "tail", "--json tail -t followed --last 50 --max 3000");
+    wait_for("the stored messages are printed", TIMEOUT, || {
+        (tail.stdout().lines().count() == 50).then_some(())
+    });
+    cluster.send("followed", 51..=1_500);
+    cluster.kill(&[&cluster.leader("--brokerName broker-a")]);
+    cluster.send("followed", 1_501..=3_000);
+    assert!(tail.wait().success(), "{}", tail.stderr());
+    assert_exactly_once(&numbers(&tail.stdout()), 3_000);
+    assert_eq!(cluster.admin("dead-letter list -g failing").json()["pending"], 0);
+    cluster.start_all();
+}
+
+/// A remoting client of a development broker.
+struct Remoting(String);
+
+impl Remoting {
+    fn call(&self, code: i32, fields: &str, edit: impl FnOnce(Frame) -> Frame) -> Frame {
+        let fields = fields.split_whitespace().filter_map(|field| field.split_once('='));
+        let request = edit(fields.fold(Frame::request(code), |frame, (name, value)| frame.with(name, value)));
+        block_on(async { mq_remoting::Client::connect(&self.0).await?.call(request).await })
+            .expect("a response")
+    }
+
+    fn send(&self, topic: &str, properties: &str, more: &str) {
+        let properties = properties.replace('=', "\u{1}").replace(' ', "\u{2}");
+        let fields = format!("a=producers b={topic} e=0 f=0 g=1 h=0 {more}");
+        let sent =
+            self.call(request::SEND_MESSAGE_V2, &fields, |frame| frame.with("i", properties).with_body("x"));
+        assert_eq!(sent.code, 0, "{}", sent.remark);
+    }
+
+    /// Returns the physical offset and the retry count of the message at an offset of queue 0, if the group gets one.
+    fn pull(&self, group: &str, topic: &str, offset: u64) -> Option<(u64, i32)> {
+        let fields = format!(
+            "consumerGroup={group} topic={topic} queueId=0 queueOffset={offset} maxMsgNums=1 sysFlag=4 subscription=red"
+        );
+        let pulled = self.call(request::PULL_MESSAGE, &fields, |frame| frame);
+        let record = Record::parse(&pulled.body).ok()?;
+        Some((record.physical_offset, record.reconsume_times))
+    }
+
+    fn send_back(&self, offset: u64, delay_level: i32) {
+        let fields = format!("group=own offset={offset} delayLevel={delay_level}");
+        assert_eq!(self.call(request::CONSUMER_SEND_MSG_BACK, &fields, |frame| frame).code, 0);
+    }
+}
+
+#[test]
+fn remoting_dead_letters_are_redriven_to_their_group() {
+    let work = tempfile::tempdir().expect("a directory");
+    let mut dev = std::process::Command::new(bin_dir().join("mqbroker"));
+    dev.args(["dev", "--memory"]);
+    dev.args(
+        ["client", "api", "raft", "metrics", "admin"].map(|name| format!("--{name}-listen=127.0.0.1:0")),
+    );
+    let process = Background::spawn(dev.env("TMPDIR", work.path()), &work.path().join("dev"));
+    let api = wait_for("the broker is ready", TIMEOUT, || {
+        process
+            .stdout()
+            .lines()
+            .find_map(|line| line.strip_prefix("admin")?.split_whitespace().next().map(str::to_owned))
+    });
+    let admin = |args: &str| command(bin_dir().join("mqadmin"), &format!("--broker {api} {args}")).json();
+    let state = |id: &str| admin(&format!("explain -t jobs -g own -i {id}"))["messages"][0]["state"].clone();
+    let client = Remoting(api.clone());
+    for args in ["topic create -t jobs --queues 1", "group create -g own", "group create -g other"] {
+        admin(args);
+    }
+    for id in ["DEAD", "RETRIED"] {
+        client.send("jobs", &format!("UNIQ_KEY={id} TAGS=red"), "");
+    }
+    for (offset, delay_level) in [(0, -1), (1, 18)] {
+        client.send_back(client.pull("own", "jobs", offset).expect("a message").0, delay_level);
+    }
+    // An orderly consumer stores a copy instead, which becomes a dead letter if it has too many retries.
+    client.send("%RETRY%own", "UNIQ_KEY=COPY TAGS=red RETRY_TOPIC=jobs", "j=17 l=16");
+    let commit = "consumerGroup=own topic=jobs queueId=0 commitOffset=2";
+    assert_eq!(client.call(request::UPDATE_CONSUMER_OFFSET, commit, |frame| frame).code, 0);
+    wait_until("both are dead letters", || admin("dead-letter list -g own")["pending"] == 2);
+    assert_eq!(
+        ["DEAD", "RETRIED", "COPY"].map(state),
+        ["dead_lettered", "waiting_for_retry", "dead_lettered"]
+    );
+    assert_eq!(admin("consumerProgress -g own -t jobs")["lag"], 0);
+
+    assert_eq!(admin("dead-letter redrive -g own --all")["redriven"], 2);
+    assert_eq!(admin("consumerProgress -g own -t jobs")["lag"], 1);
+    assert_eq!(client.pull("other", "jobs", 2), None);
+    assert_eq!(client.pull("own", "%RETRY%own", 0).expect("the copy").1, 0);
+    let (offset, retries) = client.pull("own", "jobs", 2).expect("the redriven message");
+    assert_eq!(retries, 0);
+    client.send_back(offset, -1);
+    wait_until("it is a new dead letter", || admin("dead-letter list -g own")["pending"] == 1);
+}
