@@ -27,8 +27,11 @@ pub const WITNESS: u32 = 5;
 /// The name servers store users and access rules.
 pub const ACL: u32 = 6;
 
+/// A dead letter can be redriven to its consumer group.
+pub const REDRIVE: u32 = 7;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 6;
+pub const LATEST: u32 = 7;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

@@ -6,6 +6,7 @@ mod cluster_objects;
 mod cluster_script;
 mod group_outage;
 mod membership;
+mod messages;
 mod mqadmin;
 mod name_servers;
 mod noise;

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use mq_protocol::cluster::{self as c, list_clients_request::Of};
+use mq_protocol::names::DEAD_LETTER_PREFIX;
 use mq_protocol::v2::settings::PubSub;
 use mq_protocol::{shape, v2};
 use prost::Message as _;
@@ -36,6 +37,7 @@ fn listed(path: &'static str) -> Option<Rule> {
     let (class, needs) = match service {
         "MessagingService" => messaging(name)?,
         "BrokerAdmin" | "PlacementAdmin" | "QueueSharing" => resources(name).or_else(|| broker(name))?,
+        "MessageAdmin" => messages(name)?,
         "MemberAdmin" => members(name)?,
         "ClientAdmin" if name == "ListAllClients" => fixed(R::cluster(A::GET)),
         "Registry" | "RegistryAdmin" | "Kv" | "AclAdmin" => name_server(name)?,
@@ -233,6 +235,45 @@ fn resources(method: &str) -> Option<(Class, Needs)> {
         "SyncQueues" => inspect!(Plain, c::SyncQueuesRequest, |r, ns| {
             let namespace = ns.or(&r.namespace);
             R::USER.group(namespace, &r.consumer_group, A::SUB).topic(namespace, &r.topic, A::SUB)
+        }),
+        _ => return None,
+    })
+}
+
+/// A broker's RPCs about the messages of a topic or consumer group.
+fn messages(method: &str) -> Option<(Class, Needs)> {
+    fn dead_letters(requirement: R, namespace: &str, group: &str) -> R {
+        requirement.topic(namespace, &format!("{DEAD_LETTER_PREFIX}{group}"), A::READ)
+    }
+    Some(match method {
+        "GetConsumerProgress" => inspect!(Plain, c::GetConsumerProgressRequest, |r| {
+            match (r.consumer_group.as_str(), r.topic.as_str()) {
+                ("", _) => R::cluster(A::GET),
+                (group, "") => R::USER.group(&r.namespace, group, A::GET),
+                (group, topic) => {
+                    R::USER.group(&r.namespace, group, A::GET).topic(&r.namespace, topic, A::GET)
+                }
+            }
+        }),
+        "ReadTopic" => {
+            inspect!(Plain, c::ReadTopicRequest, |r| R::USER.topic(&r.namespace, &r.topic, A::READ))
+        }
+        "ListDeadLetters" => {
+            inspect!(Plain, c::ListDeadLettersRequest, |r| dead_letters(
+                R::USER,
+                &r.namespace,
+                &r.consumer_group
+            ))
+        }
+        "RedriveDeadLetters" => inspect!(Change, c::RedriveDeadLettersRequest, |r| {
+            dead_letters(
+                R::USER.group(&r.namespace, &r.consumer_group, A::UPDATE),
+                &r.namespace,
+                &r.consumer_group,
+            )
+        }),
+        "ExplainMessage" => inspect!(Plain, c::ExplainMessageRequest, |r| {
+            R::USER.group(&r.namespace, &r.consumer_group, A::READ).topic(&r.namespace, &r.topic, A::READ)
         }),
         _ => return None,
     })

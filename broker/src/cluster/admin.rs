@@ -80,7 +80,7 @@ operations! {
     confirm_deliveries(ConfirmDeliveriesRequest) -> AdminResult;
 }
 
-fn check<T: AdminResponse>(mut response: T) -> Result<T> {
+pub(super) fn check<T: AdminResponse>(mut response: T) -> Result<T> {
     let result = response.result();
     if result.code == ErrorCode::Ok as i32 {
         return Ok(response);

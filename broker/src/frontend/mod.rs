@@ -15,6 +15,7 @@ use mq_auth::grpc::GuardedRoutes;
 use mq_node::listener::{Bound, Limits, Listener};
 use mq_node::tls::Security;
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
+use mq_protocol::cluster::message_admin_server::MessageAdminServer;
 use mq_protocol::cluster::placement_admin_server::PlacementAdminServer;
 use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::forward::forwarding_server::{self, ForwardingServer};
@@ -59,6 +60,7 @@ pub(crate) fn routes(
         .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending, remoting })))
         .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
+        .add_service(limited!(MessageAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(sharing.clone())
         .add_service(backup)
         .add_service(members);

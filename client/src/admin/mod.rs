@@ -11,6 +11,7 @@ mod feature_level;
 mod join;
 mod kv;
 mod members;
+mod messages;
 mod reach;
 mod request;
 mod resources;

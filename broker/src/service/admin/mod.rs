@@ -9,6 +9,7 @@ mod copies;
 mod groups;
 mod lookup;
 mod maintenance;
+mod messages;
 mod progress;
 mod queues;
 mod storage;

@@ -5,8 +5,11 @@ mod bench;
 mod broker_group;
 mod certificates;
 mod clients;
+mod consumer_progress;
+mod dead_letters;
 mod dump;
 mod error;
+mod explain;
 mod feature_level;
 mod groups;
 mod import_acl;
@@ -14,8 +17,10 @@ mod input;
 mod join;
 mod kv;
 mod members;
+mod messages;
 mod options;
 mod output;
+mod printable;
 mod progress;
 mod query;
 mod queues;
@@ -29,6 +34,7 @@ mod security;
 mod send;
 mod status;
 mod survey;
+mod tail;
 mod time;
 mod topics;
 mod transactions;
@@ -79,6 +85,8 @@ enum Command {
     /// Receive, print and acknowledge messages
     #[command(visible_alias = "recv")]
     Receive(receive::ReceiveArguments),
+    #[command(flatten)]
+    Message(messages::MessageCommand),
     /// Verify that the replicas of every group are identical; exits with 1 if they differ
     #[command(name = "verify", visible_alias = "digest")]
     Verify(verify::VerifyArguments),
@@ -184,6 +192,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::Kv(command) => kv::run(&options, command).await,
         Command::Send(arguments) => send::run(&options, arguments).await,
         Command::Receive(arguments) => receive::run(&options, arguments).await,
+        Command::Message(command) => messages::run(&options, command).await,
         Command::Verify(arguments) => verify::run(&options, arguments).await,
         Command::Backup(arguments) => backup::run(&options, arguments).await,
         Command::Dump(arguments) => dump::run(&options, &arguments),
