@@ -31,11 +31,13 @@ const CONNECTIONS_MAX: usize = 64;
 /// A connection is closed after this time even if it is active.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(120);
 
-/// In the extensions of every request.
+/// The connection of a request. [`serve`] puts it into the extensions of every request.
 #[derive(Debug, Clone, Copy)]
-struct Origin {
-    address: SocketAddr,
-    encrypted: bool,
+pub struct Origin {
+    /// The peer's address.
+    pub address: SocketAddr,
+    /// Whether the connection uses TLS.
+    pub encrypted: bool,
 }
 
 /// The response to a request for `/metrics` that is not admitted.
