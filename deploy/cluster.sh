@@ -7,7 +7,7 @@
 #   deploy/cluster.sh kill NODE [--signal S]    KILL (default), STOP, CONT or TERM
 #   deploy/cluster.sh start NODE|all            start what is not running
 #   deploy/cluster.sh restart NODE|all          TERM, then start
-#   deploy/cluster.sh rolling-restart           all nodes, one by one, leaders last; waits until each is in sync
+#   deploy/cluster.sh rolling-restart           all nodes, one by one, leaders last, each once its /restartz allows it
 #   deploy/cluster.sh add-node NODE             start a new name server (n4 ...) or broker (b4 ...), add it to its groups,
 #                                               and promote it to voter once it has caught up; in a pair, a new broker
 #                                               (b3 ...) replaces the witness
@@ -55,8 +55,6 @@ PORT_GROUPS=""
 # See security.sh.
 SECURITY="" PLAINTEXT=false
 readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
-# Entries that a member in sync may lack under load.
-readonly LAG_MAX=64
 
 dir=./cluster-data port_base="" timers="" bin="" network="" enter="" groups="" hosts="" wait_s=60
 sets=() given=" " retired=" "
@@ -413,9 +411,9 @@ find_retired() {
   all_registered || true
 }
 
-await_leaders() {
+# await_healthy NODE...: fails early if one of the nodes exits
+await_healthy() {
   local end=$((SECONDS + wait_s))
-  [ "$wait_s" -gt 0 ] || return 0
   until healthy; do
     report_dead "$@" || exit $FAILED
     if [ $SECONDS -ge $end ]; then
@@ -424,6 +422,11 @@ await_leaders() {
     fi
     sleep 0.1
   done
+}
+
+await_leaders() {
+  [ "$wait_s" -gt 0 ] || return 0
+  await_healthy "$@"
   create_administrator
 }
 
@@ -560,37 +563,34 @@ command_restart() {
   command_start "$1"
 }
 
-# Lines "node lag leads" (leads: yes or no) of the members named like LETTER, by their own word.
+# Prints the nodes named like LETTER that lead a group.
 # Columns of `mqadmin status`, two blanks or more apart: GROUP NODE STATE TERM LAST COMMITTED APPLIED LAG ROLE ...
-members_of() {
-  mqadmin status 2>/dev/null | awk -F '  +' -v letter="$1" -v groups=",$BROKER_GROUPS," '
-    NR > 1 && substr($2, 1, 1) == letter && $9 != "witness" && (letter == "n" || index(groups, "," $1 ",")) { print $2, $8, $3 ~ /\*/ ? "yes" : "no" }'
+leader_among() {
+  mqadmin status 2>/dev/null | awk -F '  +' -v letter="$1" 'NR > 1 && substr($2, 1, 1) == letter && $9 != "witness" && $3 ~ /\*/ { print $2 }'
 }
 
-# True when the cluster is healthy and no member of NODE's group lacks more than a few entries that are just on their way.
-in_sync() {
-  local node lag leads
-  healthy || return 1
-  members_of "${1:0:1}" >"$dir/members"
-  [ "$(wc -l <"$dir/members")" -eq $(($(nodes_like "$1" | wc -w) * $(group_options "$1" | wc -w))) ] || return 1
-  while read -r node lag leads; do
-    case $lag in "" | *[!0-9]*) return 1 ;; esac
-    [ "$lag" -le $LAG_MAX ] || return 1
-  done <"$dir/members"
-  [ -z "$WITNESS_NODE" ] || mqadmin status 2>/dev/null | awk -F '  +' -v max=$LAG_MAX '$9 == "witness" && $8 > max { exit 1 }'
-}
+# Prints a node's HTTP response to /restartz.
+restart_probe() (
+  local port=console
+  if [[ $1 == n* ]]; then port=metrics; fi
+  exec 3<>"/dev/tcp/$(listen_ip "$1")/$(port_of "$1" $port)" &&
+    printf 'GET /restartz HTTP/1.0\r\n\r\n' >&3 && timeout 5 cat <&3
+)
 
-await_sync() {
-  local end=$((SECONDS + wait_s))
-  until in_sync "$1"; do
+# Waits until the groups of a node have a quorum without it. For a release that lacks the probe, a healthy cluster has to do.
+await_restartable() {
+  local end=$((SECONDS + wait_s)) response
+  while :; do
+    response=$(restart_probe "$1" 2>/dev/null) || response="no response"
+    case $response in
+      HTTP/1.?" 200 "*) return 0 ;;
+      HTTP/1.?" 404 "*) await_healthy "$1"; return 0 ;;
+    esac
     report_dead "$1" || exit $FAILED
-    if [ $SECONDS -ge $end ]; then fail $UNAVAILABLE "$1 is not in sync within $wait_s s; nothing else was restarted"; fi
+    if [ $SECONDS -ge $end ]; then fail $UNAVAILABLE "$1 is not safe to restart after $wait_s s: ${response##*$'\n'}"; fi
     sleep 0.1
   done
 }
-
-# The nodes of NODE's kind.
-nodes_like() { case $1 in n*) printf '%s' "$NAME_NODES" ;; *) printf '%s' "$BROKER_NODES" ;; esac; }
 
 # Prints one mqadmin option for each Raft group of NODE.
 group_options() { case $1 in n*) echo --nameServers ;; *) live_groups | sed 's/^/--brokerName=/' ;; esac; }
@@ -647,7 +647,7 @@ command_add_node() {
   case $1 in n*) NAME_NODES+=" $1" ;; *) BROKER_NODES+=" $1" ;; esac
   keep
   name_servers_changed
-  await_sync "$1"
+  await_healthy "$1"
 }
 
 # Turns the pairs into groups of three replicas, and frees the name server of its witnesses.
@@ -720,26 +720,26 @@ command_replace_node() {
     keep
     name_servers_changed
   fi
-  await_sync "$new"
+  await_healthy "$new"
 }
 
 renamed() { local list=" $3 "; list=${list/ $1 / $2 }; list=${list# }; printf '%s' "${list% }"; }
 
-leader_among() { members_of "$1" | awk '$3 == "yes" { print $1 }'; }
-
-# The next one is taken only when all are in sync: at most one member of a group is away at any time.
+# rolling_restart LETTER NODES
 rolling_restart() {
-  local letter=$1 left=" $2 " node leader
+  local letter=$1 left=" $2 " node leader first=""
   while [ -n "${left// /}" ]; do
     leader=$(leader_among "$letter")
     for node in $left; do grep -qx "$node" <<<"$leader" || break; done
-    await_sync "$node"
+    await_restartable "$node"
     say "$node: restart"
     stop_nodes "$node"
     launch "$node" || exit $FAILED
-    await_sync "$node"
-    left=${left/ $node / }
+    await_healthy "$node"
+    left=${left/ $node / } first=${first:-$node}
   done
+  # Another member's probe shows that the last one has caught up.
+  if [ -n "$first" ]; then await_restartable "$first"; fi
 }
 
 command_rolling_restart() {
@@ -772,7 +772,7 @@ command_add_group() {
   for b in ${joiners[@]+"${joiners[@]}"}; do sed -i 's/^join = false$/join = true/' "$b"; done
   BROKER_GROUPS+=,$1
   keep
-  await_sync "${BROKER_NODES%% *}"
+  await_healthy "${BROKER_NODES%% *}"
   if [ -n "$GATEWAY_NODES" ]; then start_gateway; fi
   say "$1 has no topics yet: mqadmin broker-group extend $1"
 }

@@ -120,8 +120,7 @@ enter_stage() {
   rolling_restart b "$(behind $BROKER_NODES)"
   if [ -n "$(behind $GATEWAY_NODES)" ]; then start_gateway; fi
   # The next stage needs every node, also one that was only started above.
-  await_sync "${NAME_NODES%% *}"
-  await_sync "${BROKER_NODES%% *}"
+  await_healthy $NAME_NODES $BROKER_NODES
 }
 
 # Raising the level rules out a rollback, so that is left to the operator.

@@ -4,6 +4,8 @@
 //! follower of a leader without a quorum is not healthy either. Probes bypass Raft's core and the disk: they do not
 //! affect elections, and a slow disk does not delay them.
 
+mod restart;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -80,6 +82,9 @@ fn timeout(cx: &Context) -> Duration {
 pub(crate) fn report(cx: &Context, peer: NodeId) -> wire::PeerHealth {
     let mut report = wire::PeerHealth { stopped: cx.stopped(), ..wire::PeerHealth::default() };
     let Some(running) = cx.running() else { return report };
+    if peer != cx.endpoint.local.me() {
+        report.voter = Some(restart::voter_health(cx, &running.raft));
+    }
     let metrics = running.raft.metrics();
     let metrics = metrics.borrow_watched();
     if metrics.state != ServerState::Leader {
@@ -177,6 +182,7 @@ impl Health {
             }
             Ok(report) => {
                 (state.responded, state.failing) = (Instant::now(), false);
+                cx.endpoint.presence.mark_reached(peer.id);
                 if state.unreachable.take().is_some() {
                     tracing::info!(%group, peer = peer.node, "peer is reachable again");
                 }

@@ -66,6 +66,24 @@ pub fn probe_routes(check: ReadinessCheck) -> Router {
         .route("/readyz", get(async move || readiness_response(check())))
 }
 
+/// Returns the route `/restartz` (200 or 503, with `{"safe":…,"reason":…}`). `check` runs on every request and must
+/// have a deadline.
+pub fn restart_route<F>(check: impl Fn() -> F + Clone + Send + Sync + 'static) -> Router
+where
+    F: Future<Output = Result<(), String>> + Send + 'static,
+{
+    let respond = |reason: Option<String>| {
+        let status = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let body = serde_json::json!({ "safe": reason.is_none(), "reason": reason });
+        (status, [(header::CACHE_CONTROL, "no-store")], Json(body))
+    };
+    let handler = move || {
+        let checked = check();
+        async move { respond(checked.await.err()) }
+    };
+    Router::new().route("/restartz", get(handler))
+}
+
 fn metrics_response(metrics: &Metrics) -> Response {
     match metrics.encode() {
         Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),

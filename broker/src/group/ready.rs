@@ -1,12 +1,15 @@
-//! The `/readyz` check: a broker is ready when each of its groups is in contact with a quorum.
+//! The `/readyz` and `/restartz` checks. A broker is ready when each of its groups is in contact with a quorum, and may
+//! restart when each has a quorum without it.
 //!
 //! A retired group does not count, nor does a new one until it has formed: either would stall the rolling restart that
 //! removes or adds it.
 
-use mq_raft::{GroupState, Quorum};
+use std::sync::Arc;
+
+use mq_raft::{GroupState, GroupStatusView, Quorum, Witnesses};
 use serde::Serialize;
 
-use crate::group::Groups;
+use crate::group::{BrokerGroup, Groups};
 
 /// The response body of `/readyz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -89,11 +92,8 @@ pub(crate) fn readiness(groups: &Groups, stopping: bool) -> Readiness {
         let leader = status.confirmed_leader();
         let opening = group.open().is_err().then_some("the state to be opened");
         let waiting_for = status.not_ready().or(opening).unwrap_or_default().to_owned();
-        let forming =
-            group.was_added() && status.quorum == Quorum::Pending && status.state != GroupState::Stopped;
-        let counts = !forming && !group.is_retired();
         (
-            counts,
+            counts(group, &status),
             GroupReadiness { group: group.name.clone(), state: status.state.as_str(), leader, waiting_for },
         )
     });
@@ -102,4 +102,35 @@ pub(crate) fn readiness(groups: &Groups, stopping: bool) -> Readiness {
     let ready =
         !stopping && counted.peek().is_some() && counted.all(|(_, group)| group.waiting_for.is_empty());
     Readiness { ready, groups: groups.into_iter().map(|(_, group)| group).collect() }
+}
+
+fn counts(group: &BrokerGroup, status: &GroupStatusView) -> bool {
+    let forming =
+        group.was_added() && status.quorum == Quorum::Pending && status.state != GroupState::Stopped;
+    !forming && !group.is_retired()
+}
+
+/// The check behind `/restartz`.
+#[derive(Clone)]
+pub struct RestartCheck {
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) witnesses: Arc<Witnesses>,
+}
+
+impl std::fmt::Debug for RestartCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RestartCheck").finish_non_exhaustive()
+    }
+}
+
+impl RestartCheck {
+    /// Returns the reason if some group might lose its quorum when this broker stops.
+    pub async fn run(self) -> Result<(), String> {
+        if let Some(GroupReadiness { group, state, waiting_for, .. }) = absent(&self.groups).next() {
+            return Err(format!("{group} is {state} on this node: {waiting_for}"));
+        }
+        let counted = self.groups.iter().filter(|group| counts(group, &group.raft.status()));
+        let groups = counted.map(|group| group.raft.clone()).collect();
+        mq_raft::RaftGroup::check_restart(groups, &self.witnesses).await
+    }
 }

@@ -1,4 +1,4 @@
-//! Records which peer processes were found dead, and when.
+//! Records which peer processes were found dead or responded to a probe, and when.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use crate::config::NodeId;
 #[derive(Debug, Default)]
 pub(crate) struct Presence {
     down_at: Mutex<BTreeMap<NodeId, Instant>>,
+    reached_at: Mutex<BTreeMap<NodeId, Instant>>,
     changed: watch::Sender<Option<NodeId>>,
 }
 
@@ -42,6 +43,15 @@ impl Presence {
     pub(crate) fn mark_down(&self, member: NodeId) {
         self.down_at.lock().insert(member, Instant::now());
         self.changed.send_replace(Some(member));
+    }
+
+    pub(crate) fn mark_reached(&self, member: NodeId) {
+        self.reached_at.lock().insert(member, Instant::now());
+    }
+
+    /// Returns the time since `member` last responded to a probe.
+    pub(crate) fn reached_age(&self, member: NodeId) -> Option<Duration> {
+        self.reached_at.lock().get(&member).map(Instant::elapsed)
     }
 
     pub(crate) fn mark_up(&self, member: NodeId) {
