@@ -26,8 +26,10 @@ const DAY_S: u64 = 86_400;
 const CLOCK_SKEW_S: u64 = 3_600;
 /// X.509's limit on a common name.
 const NODE_BYTES_MAX: usize = 64;
-const KEY_MODE: u32 = 0o600;
-const CERTIFICATE_MODE: u32 = 0o644;
+const CA_DAYS: u64 = 3_650;
+const CERTIFICATE_DAYS: u64 = 730;
+pub(crate) const PRIVATE_MODE: u32 = 0o600;
+pub(crate) const PUBLIC_MODE: u32 = 0o644;
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateCa {
@@ -35,7 +37,7 @@ pub(crate) struct CreateCa {
     #[arg(long)]
     dir: PathBuf,
     /// Validity in days
-    #[arg(long, default_value_t = 3_650, value_parser = value_parser!(u64).range(1..=36_500))]
+    #[arg(long, default_value_t = CA_DAYS, value_parser = value_parser!(u64).range(1..=36_500))]
     days: u64,
 }
 
@@ -51,7 +53,7 @@ pub(crate) struct CreateCertificate {
     #[arg(long = "host", value_name = "HOST", required = true, value_delimiter = ',', value_parser = host)]
     hosts: Vec<String>,
     /// Validity in days, limited by that of the CA
-    #[arg(long, default_value_t = 730, value_parser = value_parser!(u64).range(1..=36_500))]
+    #[arg(long, default_value_t = CERTIFICATE_DAYS, value_parser = value_parser!(u64).range(1..=36_500))]
     days: u64,
     /// Renew the certificate. The key is kept; to replace it, delete it first
     #[arg(long)]
@@ -62,9 +64,9 @@ pub(crate) struct CreateCertificate {
 }
 
 /// The files of a certificate and its key.
-struct Pair {
-    certificate: PathBuf,
-    key: PathBuf,
+pub(crate) struct Pair {
+    pub(crate) certificate: PathBuf,
+    pub(crate) key: PathBuf,
 }
 
 impl Pair {
@@ -95,7 +97,35 @@ impl Pair {
     }
 }
 
-pub(crate) fn create_ca(options: &GlobalOptions, CreateCa { dir, days }: &CreateCa) -> CliResult {
+pub(crate) fn create_ca(options: &GlobalOptions, arguments: &CreateCa) -> CliResult {
+    let (files, expires_s) = write_ca(arguments)?;
+    files.print(options, expires_s)
+}
+
+pub(crate) fn create_certificate(options: &GlobalOptions, arguments: &CreateCertificate) -> CliResult {
+    let (files, expires_s) = write_certificate(arguments, options.security.node_name())?;
+    files.print(options, expires_s)
+}
+
+/// Creates a CA with the default validity.
+pub(crate) fn default_ca(dir: &Path) -> CliResult<Pair> {
+    Ok(write_ca(&CreateCa { dir: dir.to_owned(), days: CA_DAYS })?.0)
+}
+
+/// Creates a node's certificate with the default validity.
+pub(crate) fn default_certificate(
+    dir: &Path,
+    node: &str,
+    hosts: Vec<String>,
+    node_name: &str,
+) -> CliResult<Pair> {
+    let (dir, node, days) = (dir.to_owned(), node.to_owned(), CERTIFICATE_DAYS);
+    let arguments = CreateCertificate { dir, node, hosts, days, force: false, no_node_identity: false };
+    Ok(write_certificate(&arguments, node_name)?.0)
+}
+
+/// Returns the files and the Unix time at which the CA expires.
+fn write_ca(CreateCa { dir, days }: &CreateCa) -> CliResult<(Pair, u64)> {
     let files = Pair::new(dir, "ca");
     files.require_absent("a CA is never overwritten")?;
     let (key, expires_s) = (KeyPair::generate().map_err(CliError::failed)?, now_s() + days * DAY_S);
@@ -105,14 +135,15 @@ pub(crate) fn create_ca(options: &GlobalOptions, CreateCa { dir, days }: &Create
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = parameters.self_signed(&key).map_err(CliError::failed)?;
     fs::create_dir_all(dir).map_err(at(dir))?;
-    create(&files.key, &key.serialize_pem(), KEY_MODE).map_err(at(&files.key))?;
+    create(&files.key, &key.serialize_pem(), PRIVATE_MODE).map_err(at(&files.key))?;
     publish(dir, &files.certificate, &certificate.pem())?;
-    files.print(options, expires_s)
+    Ok((files, expires_s))
 }
 
-pub(crate) fn create_certificate(options: &GlobalOptions, arguments: &CreateCertificate) -> CliResult {
+/// Returns the files and the Unix time at which the certificate expires.
+fn write_certificate(arguments: &CreateCertificate, node_name: &str) -> CliResult<(Pair, u64)> {
     let CreateCertificate { dir, node, days, force, no_node_identity, .. } = arguments;
-    let (files, names) = (Pair::new(dir, node), arguments.names(options.security.node_name())?);
+    let (files, names) = (Pair::new(dir, node), arguments.names(node_name)?);
     if !force {
         files.require_absent("use --force to renew the certificate")?;
     }
@@ -132,11 +163,11 @@ pub(crate) fn create_certificate(options: &GlobalOptions, arguments: &CreateCert
     // Renewal changes only one file, so a server that reloads them never sees a mismatched pair.
     if !files.key.exists() {
         let key = KeyPair::generate().map_err(CliError::failed)?;
-        create(&files.key, &key.serialize_pem(), KEY_MODE).map_err(at(&files.key))?;
+        create(&files.key, &key.serialize_pem(), PRIVATE_MODE).map_err(at(&files.key))?;
     }
     let certificate = parameters.signed_by(&files.read_key()?, &issuer).map_err(CliError::failed)?;
     publish(dir, &files.certificate, &certificate.pem())?;
-    files.print(options, expires_s)
+    Ok((files, expires_s))
 }
 
 impl CreateCertificate {
@@ -200,7 +231,7 @@ fn read_ca(files: &Pair) -> CliResult<(Issuer<'static, KeyPair>, u64)> {
 }
 
 /// Writes a file that must not exist.
-fn create(path: &Path, text: &str, mode: u32) -> io::Result<()> {
+pub(crate) fn create(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
@@ -214,7 +245,7 @@ fn create(path: &Path, text: &str, mode: u32) -> io::Result<()> {
 #[expect(clippy::disallowed_methods, reason = "the client does not depend on the store's file layer")]
 fn publish(dir: &Path, path: &Path, pem: &str) -> CliResult {
     let temporary = dir.join(format!(".{:016x}.tmp", random::u64()));
-    create(&temporary, pem, CERTIFICATE_MODE).map_err(at(path))?;
+    create(&temporary, pem, PUBLIC_MODE).map_err(at(path))?;
     fs::rename(&temporary, path).inspect_err(|_| drop(fs::remove_file(&temporary))).map_err(at(path))?;
     if cfg!(unix) {
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
@@ -222,7 +253,7 @@ fn publish(dir: &Path, path: &Path, pem: &str) -> CliResult {
     Ok(())
 }
 
-fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> CliError {
+pub(crate) fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> CliError {
     move |error| CliError::failed(format!("{}: {error}", path.display()))
 }
 
@@ -243,7 +274,7 @@ fn node(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-fn host(text: &str) -> Result<String, String> {
+pub(crate) fn host(text: &str) -> Result<String, String> {
     if let Ok(address) = text.trim().trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(address.to_string());
     }

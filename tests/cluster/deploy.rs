@@ -1,0 +1,114 @@
+//! `mqadmin init` and `/restartz`. `tests/hosts` runs both on three hosts.
+
+use std::io::{Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use assert_cmd::Command;
+use mq_tests::{Cluster, CommandExt, TIMEOUT, bin_dir, command, read, wait_until};
+use serde_json::json;
+
+fn init(dir: &Path, args: &str) -> Command {
+    let mut init = command(bin_dir().join("mqadmin"), &format!("init {args} --dir"));
+    init.arg(dir);
+    init
+}
+
+#[test]
+fn init_rejects_bad_input_before_it_writes() {
+    let work = tempfile::tempdir().expect("tempdir");
+    let dir = work.path().join("cluster");
+    for (args, message) in [
+        ("", "HOST"),
+        ("h1 h2 H1.", "h1 is listed twice"),
+        ("fd00::1 [fd00:0::1] h3", "fd00::1 is listed twice"),
+        ("h1 h2 h3:9876", "without a port"),
+        ("h1 h2 ../h3", "DNS name"),
+        ("h1 h2 0.0.0.0", "wildcard"),
+        ("h1 h2 *.example.net", "wildcard"),
+        ("h1 h2 localhost", "loopback"),
+        ("h1 h2 node.raftmq.internal", "cannot be a host"),
+        ("a,b,c,d,e,f,g,h,i,j", "at most 9"),
+        ("h1 --groups 27", "1..=26"),
+        ("h1 -c a\"b", "cluster name"),
+        ("h1 -n h2:9876", "--name-servers"),
+        ("h1 --insecure --client-name lb", "--insecure"),
+    ] {
+        init(&dir, args).exits(2, message);
+        assert!(!dir.exists(), "`init {args}` created the directory");
+    }
+}
+
+#[test]
+fn init_writes_private_files_once() {
+    let work = tempfile::tempdir().expect("tempdir");
+    let dir = work.path().join("it's $HOME 集群");
+    let summary = init(&dir, "-c prod fd00::1 h2 192.0.2.3 --name-servers n1,h2,n3 --groups 2").json();
+    assert_eq!(summary["endpoints"], json!(["[fd00::1]:8081", "h2:8081", "192.0.2.3:8081"]));
+    assert_eq!(summary["name_servers"], json!(["n1:9876", "h2:9876", "n3:9876"]));
+    assert_eq!(summary["broker_groups"][1], json!({ "name": "broker-b", "remoting_port": 10921 }));
+    assert!(!dir.join("hosts/n1/broker.toml").exists() && !dir.join("hosts/fd00::1/namesrv.toml").exists());
+    assert!(read(dir.join("hosts/h2/broker.toml")).contains(r#"raft_listen = "[::]:10912""#));
+    for (path, mode) in [
+        ("", 0o700),
+        ("admin.env", 0o600),
+        ("pki/ca.key", 0o600),
+        ("hosts/h2/tls/node.key", 0o600),
+        ("hosts/h2/namesrv.toml", 0o644),
+    ] {
+        assert_eq!(dir.join(path).metadata().expect(path).permissions().mode() & 0o777, mode, "{path}");
+    }
+    let environment = read(dir.join("admin.env"));
+    let mut shell = command("sh", "-c");
+    let ca = shell.arg(r#". "$0" && cat "$MQADMIN_TLS_CA""#).arg(dir.join("admin.env")).run();
+    assert_eq!(ca, read(dir.join("hosts/n3/tls/ca.pem")));
+    init(&dir, "h1 h2 h3").exits(1, "not empty");
+    assert_eq!(read(dir.join("admin.env")), environment);
+
+    let open = work.path().join("open");
+    init(&open, "h1 h2 --insecure").exits(0, "tolerates no failure");
+    assert!(!open.join("pki").exists() && !read(open.join("hosts/h1/broker.toml")).contains("tls"));
+}
+
+fn restartz(cluster: &Cluster, node: &str) -> String {
+    let address = cluster.address(node, if node.starts_with('n') { "metrics" } else { "admin" });
+    let mut response = String::new();
+    let mut stream = std::net::TcpStream::connect(address).expect("connect");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("timeout");
+    stream.write_all(b"GET /restartz HTTP/1.0\r\n\r\n").expect("write");
+    stream.read_to_string(&mut response).expect("read");
+    response
+}
+
+#[test]
+fn restart_probe_counts_witnesses_and_is_never_stale() {
+    let cluster = Cluster::builder().pair().start();
+    let await_safe = |nodes: &[&str]| {
+        for node in nodes {
+            wait_until("the node may restart", || restartz(&cluster, node).contains(r#""safe":true"#));
+        }
+    };
+    let assert_unsafe = |node, reason: &str| {
+        let response = restartz(&cluster, node);
+        assert!(response.starts_with("HTTP/1.0 503") && response.contains(reason), "{node}: {response}");
+    };
+    await_safe(&["b1", "b2", "n1", "n3"]);
+
+    // n3 hosts the witness, which the remaining broker needs. The other name servers are not affected.
+    cluster.script("kill b2 --signal STOP").run();
+    assert_unsafe("b1", "b2 does not respond");
+    assert_unsafe("n3", "broker-a");
+    await_safe(&["n1"]);
+    cluster.script("kill b2 --signal CONT").run();
+    await_safe(&["b1", "n3"]);
+
+    cluster.kill(&["n3"]);
+    for node in ["b1", "b2", "n1", "n2"] {
+        assert_unsafe(node, "n3 does not respond");
+    }
+    let pids = ["n1", "n2"].map(|node| cluster.pid(node));
+    cluster.script("rolling-restart --wait 1").exits(4, "n3 does not respond");
+    assert_eq!(pids, ["n1", "n2"].map(|node| cluster.pid(node)), "a node was restarted without a quorum");
+    cluster.start_all();
+    await_safe(&["b2", "n2"]);
+}
