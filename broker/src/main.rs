@@ -180,6 +180,14 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
         }
     };
     let (probes, security) = (admin_http::probe_routes(Arc::new(probe)), Arc::new(OnceLock::new()));
+    let restart: Arc<OnceLock<mq_broker::group::ready::RestartCheck>> = Arc::default();
+    let probes = probes.merge(admin_http::restart_route({
+        let restart = Arc::clone(&restart);
+        move || {
+            let check = restart.get().cloned();
+            async move { check.ok_or("broker groups are starting")?.run().await }
+        }
+    }));
     monitoring::serve(&lifecycle.tasks, admin_port, probes, Arc::clone(&security));
     let start = Broker::start_with(config.clone(), Deps::system(), lifecycle.shutdown.clone(), |tls| {
         security.get_or_init(|| tls.clients().clone());
@@ -189,6 +197,7 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
         tracing::warn!("{warning}");
     }
     let _ = check.set(Box::new(broker.readiness()));
+    let _ = restart.set(broker.restart_check());
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));
     let routes = broker.guard().metrics_routes(metrics, config.tls.mode);

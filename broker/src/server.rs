@@ -28,7 +28,7 @@ use crate::cluster::{acl, admin, registration};
 use crate::config::{Config, ConfigError};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
-use crate::group::ready::{Readiness, gateway_readiness, readiness, witness_readiness};
+use crate::group::ready::{Readiness, RestartCheck, gateway_readiness, readiness, witness_readiness};
 use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
@@ -229,6 +229,11 @@ impl Broker {
             (None, Some(witnesses)) => witness_readiness(witnesses, leaving.is_cancelled()),
             (None, None) => readiness(&cluster.groups, leaving.is_cancelled()).unless_lacking_users(&guard),
         }
+    }
+
+    /// Returns the `/restartz` check.
+    pub fn restart_check(&self) -> RestartCheck {
+        RestartCheck { groups: Arc::clone(self.groups()), witnesses: Arc::clone(&self.admin.witnesses) }
     }
 
     /// Shuts down gracefully: rejects new requests, ends long polls and streams, drains open requests,

@@ -230,6 +230,18 @@ impl NameServer {
         })
     }
 
+    /// Returns the `/restartz` check, which covers the name servers' group and the hosted witnesses.
+    pub fn restart_check(
+        &self,
+    ) -> impl Fn() -> futures::future::BoxFuture<'static, Result<(), String>> + Clone + Send + Sync + 'static
+    {
+        let node = self.node.clone();
+        move || {
+            let node = node.clone();
+            Box::pin(async move { RaftGroup::check_restart(vec![node.raft.clone()], &node.witnesses).await })
+        }
+    }
+
     /// Shuts down gracefully: drains requests, transfers leadership, stops Raft, writes a final checkpoint
     /// and closes the Raft port.
     pub async fn stop(self) {

@@ -4,6 +4,7 @@ mod addresses;
 mod backup;
 mod cluster_objects;
 mod cluster_script;
+mod deploy;
 mod group_outage;
 mod membership;
 mod messages;

@@ -13,6 +13,7 @@ mod explain;
 mod feature_level;
 mod groups;
 mod import_acl;
+mod init;
 mod input;
 mod join;
 mod kv;
@@ -110,6 +111,8 @@ enum Command {
     /// Import RocketMQ 4's plain_acl.yml in one atomic change, replacing users of the same names
     #[command(name = "importAcl")]
     ImportAcl(import_acl::ImportAcl),
+    /// Write the settings and certificates of a new cluster, one directory per host (offline)
+    Init(init::Init),
     /// Create a certificate authority for a cluster (offline)
     #[command(name = "createCa")]
     CreateCa(certificates::CreateCa),
@@ -150,6 +153,7 @@ async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliRes
         Command::Completions(_) | Command::Dump(_) | Command::CreateCa(_) | Command::CreateCertificate(_) => {
             return Ok(options);
         }
+        Command::Init(_) => return Ok(options),
         Command::ImportAcl(import) if import.dry_run => return Ok(options),
         Command::Backup(backup) if backup.is_offline() => return Ok(options),
         _ => options.security.load()?,
@@ -203,6 +207,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::RocketMq(command) => rocketmq::run(options, command).await,
         Command::User(command) => users::run(&options, command).await,
         Command::ImportAcl(arguments) => import_acl::run(&options, &arguments).await,
+        Command::Init(arguments) => init::run(&options, &arguments),
         Command::CreateCa(arguments) => certificates::create_ca(&options, &arguments),
         Command::CreateCertificate(arguments) => certificates::create_certificate(&options, &arguments),
         Command::Completions(completions) => {
