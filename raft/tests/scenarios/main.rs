@@ -11,6 +11,7 @@ mod divergence;
 mod failover;
 mod feature_level;
 mod fencing;
+mod forced_recovery;
 mod health;
 mod hooked_fs;
 mod idle;
