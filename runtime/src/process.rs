@@ -25,7 +25,7 @@ pub trait StartFailure: Error {
 pub enum NotStarted<E: StartFailure> {
     /// The settings are unreadable or invalid.
     #[error("{0}")]
-    Settings(Box<ConfigError>),
+    Settings(#[from] Box<ConfigError>),
     /// Logging could not be set up.
     #[error(transparent)]
     Telemetry(#[from] TelemetryError),
@@ -81,7 +81,7 @@ fn run_main<E: StartFailure>(main: impl FnOnce() -> Result<Exit, NotStarted<E>>)
         eprintln!("warning: failed to disable transparent huge pages: {error}");
     }
     main().unwrap_or_else(|error| {
-        eprintln!("error: {error}");
+        crate::telemetry::report_error(&error.to_string());
         error.exit()
     })
 }

@@ -17,8 +17,7 @@ use super::units::Unit;
 
 /// Maximum edit distance for a "did you mean" suggestion.
 pub const TYPOS_MAX: usize = 3;
-/// Keys that identify a file as RocketMQ's Java properties.
-const ROCKETMQ_KEYS: [&str; 5] = ["brokerClusterName", "brokerName", "brokerId", "namesrvAddr", "listenPort"];
+const SET_FLAG: &str = "--set";
 
 #[derive(Debug)]
 pub struct Document {
@@ -83,22 +82,21 @@ impl Document {
                 argument.split_once('=').ok_or_else(|| ConfigError::Set { given: argument.clone() })?;
             let found = keys.iter().find(|key| key.dotted() == name.trim());
             let Some(key) = found else {
-                let place = Excerpt::new("--set", argument, &(0..name.len()));
+                let place = Excerpt::new(SET_FLAG, argument, &(0..name.len()));
                 let nearest = document.nearest(name.trim(), "");
                 return Err(ConfigError::UnknownKey { key: name.trim().to_owned(), nearest, place });
             };
-            document.push("--set".to_owned(), argument.clone(), name.len() + 1, key.clone());
+            document.push(SET_FLAG.to_owned(), argument.clone(), name.len() + 1, key.clone());
         }
         Ok(document)
     }
 
-    fn push(&mut self, origin: String, text: String, value_offset: usize, key: Key) {
+    pub fn push(&mut self, origin: String, text: String, value_offset: usize, key: Key) {
         let start = self.overrides.last().map_or(self.file.end(), |last| last.source.end());
         self.overrides.push(Override { source: Source { origin, text, start }, key, value_offset });
     }
 
     pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
-        self.reject_java_properties()?;
         // Declared first because `root` borrows from it.
         let mut numbers = Vec::new();
         let mut root = DeTable::parse(&self.file.text).map_err(|error| self.explain(&error))?;
@@ -126,16 +124,6 @@ impl Document {
             Some(number.map(|number| (key.clone(), Spanned::new(value.span(), number.to_string()))))
         };
         self.keys.iter().filter_map(convert).collect()
-    }
-
-    fn reject_java_properties(&self) -> Result<(), ConfigError> {
-        let mut keys = self.file.text.lines().filter_map(|line| Some(line.split_once('=')?.0.trim()));
-        let Some(key) = keys.find(|key| ROCKETMQ_KEYS.contains(key)) else { return Ok(()) };
-        let problem = format!(
-            "{}: `{key}` is a RocketMQ property; RaftMQ reads TOML with its own keys (see docs/operations/deploy.md)",
-            self.file.origin
-        );
-        Err(ConfigError::Malformed { problem, place: None })
     }
 
     /// Converts a serde or TOML error and attaches its location.
@@ -177,6 +165,17 @@ impl Document {
 
     pub fn reject(&self, key: &str, problem: String) -> ConfigError {
         ConfigError::Rejected { key: key.to_owned(), problem, place: self.place(key) }
+    }
+
+    /// Describes the source that set `key`, or returns `None` if it has its default.
+    pub fn origin(&self, key: &str) -> Option<String> {
+        if let Some(Override { source, .. }) = self.overrides.iter().rfind(|entry| entry.key.dotted() == key)
+        {
+            return Some(if source.origin == SET_FLAG { "command line" } else { &source.origin }.to_owned());
+        }
+        let root = DeTable::parse(&self.file.text).ok()?;
+        let place = self.file.excerpt(&find(root.get_ref(), key)?.span());
+        Some(format!("{}:{}", place.origin, place.line))
     }
 
     /// Locates the value of `key`: in the last override of it or of an enclosing key, or else at the longest

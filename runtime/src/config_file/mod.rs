@@ -10,16 +10,20 @@
 //!   follows from the words of the key: `ms`, `s`, or `bytes` or `size`.
 //! - Every error about a value names its source.
 
+mod change;
 mod error;
 mod excerpt;
 mod merge;
+mod print;
 mod schema;
 mod units;
 
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 
+pub use change::{check_key, with_value};
 pub use error::ConfigError;
 pub use schema::Key;
 
@@ -27,6 +31,9 @@ use merge::Document;
 
 /// Prefix of all environment variables.
 pub const ENVIRONMENT_PREFIX: &str = "MQ_";
+
+/// Maximum size of a settings file.
+const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// The sources of settings.
 #[derive(Debug, Clone, Default)]
@@ -72,10 +79,46 @@ impl Sources {
     }
 }
 
+/// Reads a settings file of any encoding.
+pub fn read_bytes(path: &Path) -> Result<Vec<u8>, ConfigError> {
+    let read = || {
+        let mut bytes = Vec::new();
+        if std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?
+            > FILE_BYTES_MAX
+        {
+            return Err(io::Error::other(format!("the file exceeds {FILE_BYTES_MAX} bytes")));
+        }
+        Ok(bytes)
+    };
+    read().map_err(|source| ConfigError::Read { path: path.to_owned(), source: source.into() })
+}
+
+/// Rejects RocketMQ's Java properties: a file with one of its common keys, or one that is not TOML and starts with a
+/// key in camel case.
+fn reject_java_properties(path: &Path, text: &str) -> Result<(), ConfigError> {
+    const COMMON_KEYS: [&str; 6] =
+        ["brokerClusterName", "brokerName", "brokerId", "namesrvAddr", "listenPort", "fileReservedTime"];
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with(['#', '!']));
+    let keys: Vec<_> = lines.filter_map(|line| line.split(['=', ':', ' ', '\t']).next()).collect();
+    let is_camel_case = |key: &&&str| {
+        key.starts_with(char::is_lowercase) && key.contains(char::is_uppercase) && !key.contains(['_', '.'])
+    };
+    let first = || keys.first().filter(is_camel_case).filter(|_| toml::de::DeTable::parse(text).is_err());
+    let Some(key) = keys.iter().find(|key| COMMON_KEYS.contains(key)).or_else(first) else { return Ok(()) };
+    let problem = format!(
+        "{path}: `{key}` is a RocketMQ property; RaftMQ reads TOML with its own keys. If this is a broker's file, \
+         `mqbroker config convert {path}` translates it",
+        path = path.display(),
+        key = key.escape_debug()
+    );
+    Err(ConfigError::Malformed { problem, place: None })
+}
+
 /// Reads a UTF-8 file; an encoding error names the line.
 fn read_text(path: &Path) -> Result<String, ConfigError> {
-    let bytes = std::fs::read(path)
-        .map_err(|source| ConfigError::Read { path: path.to_owned(), source: source.into() })?;
+    let bytes = read_bytes(path)?;
+    reject_java_properties(path, &String::from_utf8_lossy(&bytes))?;
     String::from_utf8(bytes).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = valid.split(|byte| *byte == b'\n').count();
@@ -93,6 +136,19 @@ pub struct Loaded<T> {
     pub unknown_environment: Vec<String>,
     document: Document,
     keys: Vec<Key>,
+}
+
+impl<T: DeserializeOwned> Loaded<T> {
+    /// Unless a source has set `key`, gives it the TOML `value` that the environment variable `variable` stands for.
+    /// Returns whether it did.
+    pub fn fall_back(&mut self, key: &str, variable: &str, value: String) -> Result<bool, ConfigError> {
+        let unset =
+            self.keys.iter().find(|known| known.dotted() == key && self.document.origin(key).is_none());
+        let Some(key) = unset else { return Ok(false) };
+        self.document.push(format!("environment {variable}"), value, 0, key.clone());
+        self.settings = self.document.deserialize()?;
+        Ok(true)
+    }
 }
 
 impl<T> Loaded<T> {
