@@ -1,5 +1,7 @@
 //! Settings of `mqnamesrv`. [`Config::validate`] checks them before anything is opened.
 
+pub mod offline;
+
 use std::path::PathBuf;
 
 use mq_auth::AuthSection;
@@ -8,14 +10,15 @@ use mq_node::tls::{NodeTlsSection, TlsSection};
 use mq_raft::{GroupConfig, Limits as RaftLimits, MemberConfig, Role};
 pub use mq_raft::{GroupSection, TimerProfile, TimersSection};
 use mq_runtime::config_file::in_range;
-use serde::Deserialize;
+pub use mq_runtime::telemetry::LoggingSection;
+use serde::{Deserialize, Serialize};
 
 /// Name of the name servers' Raft group and of its directory.
 pub const GROUP: &str = "name";
 
 /// Settings of a name server. Durations and sizes are integers in the stated unit, or strings such as `"30s"`
 /// and `"64MiB"`.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Name of the cluster, identical on every name server and broker. Required.
@@ -50,10 +53,12 @@ pub struct Config {
     pub auth: AuthSection,
     /// Mutual TLS between nodes.
     pub node_tls: NodeTlsSection,
+    /// The log on stderr.
+    pub logging: LoggingSection,
 }
 
 /// `[name]`: the members of the name servers' Raft group.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NameSection {
     /// All name servers. Their order assigns the ids 1 to n, so the list must be identical on every member.
@@ -62,7 +67,7 @@ pub struct NameSection {
 }
 
 /// `[broker]`: the witnesses on this node.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct BrokerSection {
     /// The `[[broker.group]]` table of each broker group that lists this node with `witness = true`, as on its
@@ -71,7 +76,7 @@ pub struct BrokerSection {
 }
 
 /// One name server.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, expecting = "a table with the keys node, raft and api")]
 pub struct MemberSection {
     /// Name of the node.
@@ -83,7 +88,7 @@ pub struct MemberSection {
 }
 
 /// `[limits]`: resource limits and timeouts.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
     /// Time without a heartbeat after which a broker group is marked lost, in milliseconds. Default 10,000;
@@ -117,7 +122,7 @@ impl Default for Limits {
 }
 
 /// `[log]`: the Raft log.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogSection {
     /// Size of a log segment in bytes: a multiple of 4,096 and at least twice `log.frame_limit`. Default 64
@@ -162,6 +167,7 @@ impl Default for Config {
             tls: TlsSection::default(),
             auth: AuthSection::default(),
             node_tls: NodeTlsSection::default(),
+            logging: LoggingSection::default(),
         }
     }
 }
@@ -187,9 +193,9 @@ impl Config {
             cluster,
             node,
             data,
-            api_listen,
-            raft_listen,
-            metrics_listen,
+            api_listen: _,
+            raft_listen: _,
+            metrics_listen: _,
             join,
             name,
             broker,
@@ -199,6 +205,7 @@ impl Config {
             tls,
             node_tls,
             auth,
+            logging: _,
         } = self;
         for (key, value) in [("cluster", cluster), ("node", node)] {
             if value.is_empty() || value.len() > 64 || !value.chars().all(is_name_char) {
@@ -209,9 +216,7 @@ impl Config {
         if data.as_os_str().is_empty() {
             invalid("data", "must be set to the data directory")?;
         }
-        for (key, value) in
-            [("api_listen", api_listen), ("raft_listen", raft_listen), ("metrics_listen", metrics_listen)]
-        {
+        for (key, value) in self.listen_addresses() {
             check_address(key, value)?;
         }
         name.validate(node)?;
@@ -221,6 +226,14 @@ impl Config {
         node_tls.validate().or_else(|(key, problem)| invalid(key, problem))?;
         auth.validate(node_tls.mode).or_else(|(key, problem)| invalid(key, problem))?;
         log.validate()
+    }
+
+    fn listen_addresses(&self) -> [(&'static str, &str); 3] {
+        [
+            ("api_listen", &self.api_listen),
+            ("raft_listen", &self.raft_listen),
+            ("metrics_listen", &self.metrics_listen),
+        ]
     }
 
     /// Returns the warnings about unprotected listeners, to log at startup.

@@ -24,13 +24,7 @@ impl Config {
         if self.advertise.as_ref().is_some_and(|host| host.is_empty() || host.contains(':')) {
             return Err(invalid("advertise", "must be a host name or an IPv4 address, without a port"));
         }
-        for (key, address) in [
-            ("client_listen", &self.client_listen),
-            ("api_listen", &self.api_listen),
-            ("raft_listen", &self.raft_listen),
-            ("metrics_listen", &self.metrics_listen),
-            ("admin_listen", &self.admin_listen),
-        ] {
+        for (key, address) in self.listen_addresses() {
             check_listen(key, address)?;
         }
         self.validate_name_servers()?;
@@ -53,6 +47,16 @@ impl Config {
         self.node_tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
         self.validate_remoting()?;
         self.limits.validate()
+    }
+
+    pub(super) fn listen_addresses(&self) -> [(&'static str, &str); 5] {
+        [
+            ("client_listen", &self.client_listen),
+            ("api_listen", &self.api_listen),
+            ("raft_listen", &self.raft_listen),
+            ("metrics_listen", &self.metrics_listen),
+            ("admin_listen", &self.admin_listen),
+        ]
     }
 
     /// One usable address is enough to register, so a malformed host next to it only causes a warning.
@@ -109,7 +113,7 @@ impl DiskSection {
 }
 
 impl RetentionSection {
-    fn validate(&self, segment_size: u64) -> Result<(), ConfigError> {
+    pub(super) fn validate(&self, segment_size: u64) -> Result<(), ConfigError> {
         let Self {
             file_reserved_s,
             delete_when,

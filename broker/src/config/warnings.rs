@@ -13,11 +13,10 @@ impl Config {
     pub fn warnings(&self, namesrv_addr: &str) -> Vec<String> {
         let malformed = self.name.members.iter().filter_map(|member| host_port::check(member).err());
         let mut warnings: Vec<_> = malformed.map(|problem| format!("name.members: {problem}")).collect();
-        // The variable is often exported for mqadmin; obeying it would make a standalone broker join that cluster.
         if host_port::split_list(namesrv_addr).iter().any(|address| !self.name.members.contains(address)) {
             warnings.push(format!(
-                "{NAME_SERVER_VARIABLE}={namesrv_addr:?} has no effect on a broker, which uses name.members = {:?}; \
-                 change that setting or pass -n",
+                "{NAME_SERVER_VARIABLE}={namesrv_addr:?} has no effect on a broker whose name.members is set, here \
+                 to {:?}",
                 self.name.members
             ));
         }

@@ -1,0 +1,202 @@
+//! Converts the keys that say who a broker is, where it listens and who its replicas are.
+
+use mq_runtime::host_port;
+use toml::Value;
+
+use super::draft::{Draft, shown};
+use super::values::parse_flag;
+use crate::config::GroupSection;
+
+const DATA: &str = "/var/lib/raftmq/broker";
+const CLIENT_PORT: u16 = 8081;
+
+/// This broker's group and ports.
+struct Own {
+    group: String,
+    bind: String,
+    api_port: u16,
+}
+
+/// An entry of `dLegerPeers`.
+struct Peer {
+    id: String,
+    host: String,
+    port: u16,
+}
+
+pub(super) fn convert(draft: &mut Draft) {
+    let cluster = name(draft, "brokerClusterName", Some("DefaultCluster"));
+    draft.set("cluster", cluster, "brokerClusterName");
+    let store =
+        draft.take("storePathRootDir").map_or("the default of ~/store".to_owned(), |path| shown(&path));
+    let comment = format!(
+        "Not storePathRootDir ({store}): RaftMQ cannot read RocketMQ's files. Choose any empty directory."
+    );
+    draft.set("data", DATA, &comment);
+    let own = Own {
+        group: name(draft, "brokerName", None),
+        bind: host(draft, "bindAddress").unwrap_or_else(|| "0.0.0.0".to_owned()),
+        api_port: port(draft, "listenPort").unwrap_or(10_911),
+    };
+    let comment = "bindAddress and listenPort. Change the ports if RocketMQ keeps running on this host.";
+    draft.set("api_listen", format!("{}:{}", own.bind, own.api_port), comment);
+    let comment = "bindAddress. gRPC clients connect here, instead of to a proxy.";
+    draft.set("client_listen", format!("{}:{CLIENT_PORT}", own.bind), comment);
+    draft.add("[[broker.group]]".to_owned(), &format!("name = {}", Value::from(&*own.group)), "brokerName");
+    if draft.peek("enableDLegerCommitLog").is_some_and(|value| parse_flag(value) == Ok(true)) {
+        dledger(draft, &own);
+    } else {
+        master_or_slave(draft, &own);
+    }
+    let metrics = (host(draft, "metricsPromExporterHost"), port(draft, "metricsPromExporterPort"));
+    if metrics != (None, None) || own.bind != "0.0.0.0" {
+        let address = format!("{}:{}", metrics.0.unwrap_or(own.bind), metrics.1.unwrap_or(5_557));
+        draft.set(
+            "metrics_listen",
+            address,
+            "metricsPromExporterHost or bindAddress, and metricsPromExporterPort",
+        );
+    }
+    name_servers(draft);
+}
+
+fn name_servers(draft: &mut Draft) {
+    let Some(list) = draft.take("namesrvAddr") else {
+        let text = "the file has no namesrvAddr: set name.members, -n or NAMESRV_ADDR, or the broker runs on its own";
+        return draft.warnings.push(text.to_owned());
+    };
+    let addresses = host_port::split_list(&list);
+    let problems = addresses.iter().filter_map(|address| host_port::check(address).err());
+    draft.tasks.extend(problems.map(|problem| format!("correct name.members: {problem}")));
+    draft.set("name.members", addresses, "namesrvAddr. These must be RaftMQ's name servers, not RocketMQ's.");
+}
+
+fn master_or_slave(draft: &mut Draft, own: &Own) {
+    let (id, role) = (draft.take("brokerId"), draft.take("brokerRole"));
+    let has_replicas = id.as_deref().is_some_and(|id| id != "0")
+        || role.is_some_and(|role| !role.eq_ignore_ascii_case("ASYNC_MASTER"))
+        || draft.peek("enableControllerMode").is_some_and(|value| parse_flag(value) != Ok(false))
+        || draft.peek("totalReplicas").is_some_and(|count| count != "1");
+    // With a controller, the file does not tell the members apart.
+    let id = id.map_or(Some(0), |id| id.parse::<u64>().ok());
+    let id =
+        id.filter(|_| draft.peek("enableControllerMode").is_none_or(|value| parse_flag(value) == Ok(false)));
+    let node = format!("{}-{}", own.group, id.map_or("<id>".to_owned(), |id| id.to_string()));
+    if id.is_none() {
+        draft
+            .tasks
+            .push("replace <id> with a number that no other member of the broker group has".to_owned());
+    }
+    draft.set("node", &*node, "brokerName and brokerId");
+    let raft_port = port(draft, "haListenPort").unwrap_or(own.api_port.saturating_add(1));
+    draft.set("raft_listen", format!("{}:{raft_port}", own.bind), "haListenPort, or listenPort + 1");
+    let public = host(draft, "brokerIP1").unwrap_or_else(|| {
+        draft
+            .tasks
+            .push("replace <host> with this machine's name or address; the file has no brokerIP1".to_owned());
+        "<host>".to_owned()
+    });
+    let private = host(draft, "brokerIP2").unwrap_or_else(|| public.clone());
+    let (api, client) = (format!("{public}:{}", own.api_port), format!("{public}:{CLIENT_PORT}"));
+    let mut members = vec![member(&node, &format!("{private}:{raft_port}"), &api, &client)];
+    if has_replicas {
+        members.push(member("<other-node>", "<other-host>:10912", "<other-host>:10911", "<other-host>:8081"));
+        draft.tasks.push(
+            "replace the member <other-node> with the group's other brokers, which the file does not name. All need the \
+             same list in the same order. Use three brokers, or two and a witness"
+                .to_owned(),
+        );
+    } else {
+        draft.warnings.push(
+            "the broker group has one member, so nothing is replicated. If this master has slaves, add them to \
+             `members` before the first start"
+                .to_owned(),
+        );
+    }
+    add_members(
+        draft,
+        &members,
+        "brokerIP1, and brokerIP2 for Raft. There is no brokerRole: Raft elects the leader.",
+    );
+}
+
+fn dledger(draft: &mut Draft, own: &Own) {
+    let parse = |entry: &str| {
+        let (id, address) = entry.trim().split_once('-')?;
+        host_port::check(address).ok()?;
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Peer { id: id.to_owned(), host: host.to_owned(), port: port.parse().ok()? })
+    };
+    let entries =
+        draft.peek("dLegerPeers").unwrap_or_default().split(';').filter(|entry| !entry.trim().is_empty());
+    let peers = entries.map(parse).collect::<Option<Vec<_>>>().unwrap_or_default();
+    let Some(this) = peers.iter().find(|peer| Some(peer.id.as_str()) == draft.peek("dLegerSelfId")) else {
+        let task = "list the members: dLegerPeers must be `ID-HOST:PORT;...` and contain dLegerSelfId";
+        draft.tasks.push(task.to_owned());
+        draft.set("node", "<node>", "");
+        return add_members(draft, &[member("<node>", "<host>:10912", "<host>:10911", "<host>:8081")], "");
+    };
+    for key in ["enableDLegerCommitLog", "dLegerPeers", "dLegerSelfId"] {
+        draft.take(key);
+    }
+    let node = |peer: &Peer| format!("{}-{}", own.group, peer.id);
+    draft.set("node", node(this), "brokerName and dLegerSelfId");
+    draft.set("raft_listen", format!("{}:{}", own.bind, this.port), "This node's port in dLegerPeers");
+    if let Some(public) = host(draft, "brokerIP1") {
+        draft.set("advertise", public, "brokerIP1");
+    }
+    let shares_host = |peer: &Peer| peers.iter().any(|other| other.id != peer.id && other.host == peer.host);
+    if peers.iter().any(shares_host) {
+        draft.tasks.push(
+            "members share a host: give each its own ports in api_listen, client_listen, metrics_listen and \
+             admin_listen and its own data directory, and replace <api-port> and <client-port> accordingly"
+                .to_owned(),
+        );
+    }
+    let entry = |peer: &Peer| {
+        let (api, client) = match shares_host(peer) {
+            true => ("<api-port>".to_owned(), "<client-port>".to_owned()),
+            false => (own.api_port.to_string(), CLIENT_PORT.to_string()),
+        };
+        let Peer { host, port, .. } = peer;
+        member(&node(peer), &format!("{host}:{port}"), &format!("{host}:{api}"), &format!("{host}:{client}"))
+    };
+    let comment = "enableDLegerCommitLog and dLegerPeers, assuming that members on separate hosts have the same listenPort";
+    add_members(draft, &peers.iter().map(entry).collect::<Vec<_>>(), comment);
+}
+
+fn member(node: &str, raft: &str, api: &str, client: &str) -> String {
+    let [node, raft, api, client] = [node, raft, api, client].map(Value::from);
+    format!("  {{ node = {node}, raft = {raft}, api = {api}, client = {client} }},\n")
+}
+
+fn add_members(draft: &mut Draft, members: &[String], comment: &str) {
+    draft.add("[[broker.group]]".to_owned(), &format!("members = [\n{}]", members.concat()), comment);
+}
+
+/// Returns a valid name, or else a placeholder.
+fn name(draft: &mut Draft, key: &str, default: Option<&str>) -> String {
+    let name = draft.take(key).or(default.map(str::to_owned)).unwrap_or_default();
+    let Err(problem) = GroupSection::check_name(&name) else { return name };
+    draft.tasks.push(format!("replace <{key}>: {key} {}", problem.escape_debug()));
+    format!("<{key}>")
+}
+
+/// Returns a valid host, or else a placeholder.
+fn host(draft: &mut Draft, key: &str) -> Option<String> {
+    let host = draft.take(key)?;
+    if !host_port::is_host(&host) {
+        draft.tasks.push(format!("replace <{key}>: `{}` is not a host name or an IP address", shown(&host)));
+        return Some(format!("<{key}>"));
+    }
+    Some(if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host })
+}
+
+/// RocketMQ takes port 0 as its default.
+fn port(draft: &mut Draft, key: &str) -> Option<u16> {
+    let text = draft.take(key)?;
+    let report = |_: &_| {
+        draft.tasks.push(format!("check the default used for {key}: `{}` is not a port", shown(&text)))
+    };
+    text.parse().inspect_err(report).ok().filter(|port| *port != 0)
+}

@@ -1,0 +1,138 @@
+//! Converts the keys that correspond to one setting each, and those that turn on access control.
+
+use jiff::tz::Offset;
+use mq_runtime::config_file;
+use toml::Value;
+
+use super::draft::{Draft, shown};
+use crate::config::{Config, GroupSection, MemberSection};
+
+const TLS_DIRECTORY: &str = "/etc/raftmq/tls";
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Flag,
+    Number,
+    /// A number in this unit.
+    Duration(&'static str),
+    /// A percentage that RocketMQ clamps to this range.
+    Percent(i64, i64),
+    LocalHours,
+    WhenFull,
+}
+
+/// RocketMQ's key, its default if that differs from RaftMQ's, the setting and the conversion.
+const SETTINGS: [(&str, Option<&str>, &str, Kind); 15] = [
+    ("autoCreateTopicEnable", Some("true"), "auto_create_topics", Kind::Flag),
+    ("autoCreateSubscriptionGroup", None, "auto_create_groups", Kind::Flag),
+    ("fileReservedTime", None, "retention.file_reserved_s", Kind::Duration("h")),
+    ("deleteWhen", Some("04"), "retention.delete_when", Kind::LocalHours),
+    ("cleanResourceInterval", None, "retention.clean_interval_ms", Kind::Number),
+    // RocketMQ's default deletes unconsumed messages, so it carries over only if the file asks for it.
+    ("cleanFileForciblyEnable", None, "retention.when_full", Kind::WhenFull),
+    ("diskMaxUsedSpaceRatio", None, "disk.clean_percent", Kind::Percent(10, 95)),
+    ("diskSpaceCleanForciblyRatio", None, "disk.clean_forcibly_percent", Kind::Percent(30, 85)),
+    ("diskSpaceWarningLevelRatio", None, "disk.refuse_percent", Kind::Percent(35, 90)),
+    ("mappedFileSizeCommitLog", None, "log.segment_size", Kind::Number),
+    ("maxMessageSize", None, "limits.body_bytes_max", Kind::Number),
+    ("transactionTimeOut", None, "limits.transaction_check_after_ms", Kind::Number),
+    ("transactionCheckInterval", None, "limits.transaction_check_interval_ms", Kind::Number),
+    ("transactionCheckMax", None, "limits.transaction_checks_max", Kind::Number),
+    ("timerMaxDelaySec", None, "limits.delay_ms_max", Kind::Duration("s")),
+];
+
+pub(super) fn convert(draft: &mut Draft, offset: Option<Offset>) {
+    if draft.peek("cleanFileForciblyEnable").is_none() {
+        let comment = "On a full disk, RocketMQ by default deletes unconsumed messages (\"delete\"). This rejects sends.";
+        draft.set("retention.when_full", "refuse", comment);
+    }
+    for (source, default, key, kind) in SETTINGS {
+        let given = draft.take(source);
+        let Some(text) = given.as_deref().or(default) else { continue };
+        let mut comment =
+            format!("{source} = {}{}", shown(text), if given.is_none() { " by default" } else { "" });
+        if let Kind::LocalHours = kind {
+            comment += &format!(
+                " in local time, taken to be UTC{}. These hours are UTC.",
+                offset.unwrap_or(Offset::UTC)
+            );
+            if offset.is_none() {
+                draft.tasks.push(format!("convert {key} to UTC: the time zone is unknown; set TZ"));
+            }
+        }
+        let value = kind.convert(text, offset.unwrap_or(Offset::UTC));
+        let checked = value.as_ref().map_err(Clone::clone).and_then(|value| validate(key, value));
+        if let Err(problem) = checked {
+            draft.tasks.push(format!("correct {key}, from {source}: {problem}"));
+        }
+        draft.set(key, value.unwrap_or_else(|_| format!("<{source}>").into()), &comment);
+    }
+    access_control(draft);
+}
+
+impl Kind {
+    fn convert(self, text: &str, offset: Offset) -> Result<Value, String> {
+        let number = || text.parse::<i64>().map_err(|_| format!("`{}` is not a whole number", shown(text)));
+        Ok(match self {
+            Self::Flag => parse_flag(text)?.into(),
+            Self::Number => number()?.into(),
+            Self::Duration(unit) => format!("{}{unit}", number()?).into(),
+            Self::Percent(min, max) => number()?.clamp(min, max).into(),
+            Self::WhenFull => if parse_flag(text)? { "delete" } else { "refuse" }.into(),
+            Self::LocalHours => {
+                let to_utc =
+                    |hour| (i32::from(hour) * 3_600 - offset.seconds()).div_euclid(3_600).rem_euclid(24);
+                parse_hours(text)?.into_iter().map(to_utc).collect::<Vec<_>>().into()
+            }
+        })
+    }
+}
+
+/// Checks one value, in settings that are otherwise valid.
+fn validate(key: &str, value: &Value) -> Result<(), String> {
+    let (name, address) = (|| "x".to_owned(), || "x:1".to_owned());
+    let mut config = Config { cluster: name(), node: name(), data: name().into(), ..Config::default() };
+    let member = MemberSection { node: name(), raft: address(), api: address(), client: address() };
+    config.broker.group.push(GroupSection { name: name(), members: vec![member] });
+    config_file::with_value(&config, key, &value.to_string())?.validate().map_err(|error| error.problem)
+}
+
+/// Any value but `false` counts as on, so that a protected broker never becomes an open one.
+fn access_control(draft: &mut Draft) {
+    let mut sources = vec!["aclEnable", "authenticationEnabled", "authorizationEnabled"];
+    sources.retain(|key| draft.peek(key).is_some());
+    let mut is_on = false;
+    for key in &sources {
+        is_on |= draft.take(key).is_some_and(|value| parse_flag(&value) != Ok(false));
+    }
+    if !sources.is_empty() {
+        draft.set("auth.mode", if is_on { "required" } else { "off" }, &sources.join(", "));
+    }
+    if !is_on {
+        return;
+    }
+    draft.set("node_tls.mode", "required", "With access control, nodes identify each other by certificate.");
+    for (key, file) in
+        [("node_tls.ca", "ca.pem"), ("node_tls.certificate", "node.pem"), ("node_tls.key", "node.key")]
+    {
+        draft.set(key, format!("{TLS_DIRECTORY}/{file}"), "");
+    }
+    draft.tasks.push(
+        "access control is on: create the files under [node_tls] with `mqadmin createCa` and `createCertificate`, give \
+         the name servers the same [auth] and [node_tls], and add the users with `mqadmin importAcl` or `createUser`"
+            .to_owned(),
+    );
+}
+
+pub(in crate::config) fn parse_flag(text: &str) -> Result<bool, String> {
+    text.to_lowercase().parse().map_err(|_| format!("`{}` is not true or false", shown(text)))
+}
+
+/// Parses hours of the day that are separated by `;`, as in `deleteWhen`, or by `,`.
+pub(in crate::config) fn parse_hours(text: &str) -> Result<Vec<u8>, String> {
+    let parse = |hour: &str| {
+        let number = hour.trim().parse().ok().filter(|hour| *hour < 24);
+        number.ok_or_else(|| format!("`{}` is not an hour from 0 to 23", shown(hour)))
+    };
+    text.trim_end_matches(';').split([';', ',']).map(parse).collect()
+}
