@@ -109,11 +109,25 @@ fn describe(request: &Frame) -> String {
     };
     let body = Some(request).filter(|request| request.body.len() <= LOGGED_BODY_MAX);
     let mut all: serde_json::Map<_, _> = body.and_then(|request| request.json().ok()).unwrap_or_default();
+    if matches!(request.code, request::UPDATE_BROKER_CONFIG | request::UPDATE_NAMESRV_CONFIG) {
+        all = body.map(|request| describe_properties(&request.body)).unwrap_or_default();
+    }
     for (name, value) in &request.fields {
         all.insert(format!("header.{name}"), Value::from(value.as_str()));
     }
     all.retain(|name, _| !is_secret(name.trim_start_matches("header.")));
     Value::Object(all).to_string()
+}
+
+/// Returns the lines of a change of settings. Some of RocketMQ's hold credentials, and those values are left out.
+fn describe_properties(body: &[u8]) -> serde_json::Map<String, Value> {
+    let entry = |line: &str| {
+        let (key, value) = line.split_once('=').unwrap_or((line, ""));
+        let words = ["authentication", "secret", "key", "password", "header", "proxy"];
+        let is_secret = words.iter().any(|word| key.to_lowercase().contains(word));
+        (key.to_owned(), Value::from(if is_secret { "***" } else { value }))
+    };
+    String::from_utf8_lossy(body).lines().map(entry).collect()
 }
 
 #[cfg(test)]
@@ -135,5 +149,8 @@ mod tests {
         let request = request.with_body(r#"{"userType":"Super","Password":"hunter2"}"#);
         assert_eq!(describe(&request), r#"{"header.username":"a","userType":"Super"}"#);
         assert_eq!(describe(&request.with_body("password=hunter2")), r#"{"header.username":"a"}"#);
+        let settings = Frame::request(request::UPDATE_BROKER_CONFIG)
+            .with_body("deleteWhen=04\ninitAuthenticationUser=x");
+        assert_eq!(describe(&settings), r#"{"deleteWhen":"04","initAuthenticationUser":"***"}"#);
     }
 }

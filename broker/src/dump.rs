@@ -3,7 +3,7 @@
 use mq_protocol::cluster::{
     AckCommand, ChangeInvisibleCommand, CheckTransactionCommand, ClientGoneCommand, CommitOffsetCommand,
     DeliverCommand, DigestMarkCommand, EndTransactionCommand, FeatureLevelCommand, ProducerCommand,
-    RecallCommand, RetentionCommand, SubscriptionGroupCommand, TimeCommand, TopicCommand,
+    RecallCommand, RetentionCommand, SettingsCommand, SubscriptionGroupCommand, TimeCommand, TopicCommand,
 };
 use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
@@ -109,6 +109,7 @@ fn command_text(kind: u8, item: &ItemView) -> Option<String> {
         command::SUBSCRIPTION_GROUP => text::<SubscriptionGroupCommand>(item),
         command::PRODUCER => text::<ProducerCommand>(item),
         command::RETENTION => text::<RetentionCommand>(item),
+        command::SETTINGS => text::<SettingsCommand>(item),
         command::TIME => text::<TimeCommand>(item),
         command::DIGEST_MARK => text::<DigestMarkCommand>(item),
         command::FEATURE_LEVEL => text::<FeatureLevelCommand>(item),

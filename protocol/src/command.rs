@@ -55,6 +55,8 @@ pub const DIGEST_MARK: u8 = 30;
 pub const FEATURE_LEVEL: u8 = 31;
 /// `TimeCommand`: advances the due time.
 pub const TIME: u8 = 32;
+/// `SettingsCommand` of `settings.proto`: stores or removes settings of the broker group.
+pub const SETTINGS: u8 = 33;
 
 /// Current body version of every kind.
 pub const VERSION: u16 = 1;
@@ -68,6 +70,7 @@ pub fn required_level(kind: u8, version: u16) -> Option<u32> {
             1,
         ) => Some(feature_level::BASE),
         (RESET_OFFSET | QUEUE_LOCK | CONSUMER_MEMBER..=PULL_COMMIT, 1) => Some(feature_level::REMOTING),
+        (SETTINGS, 1) => Some(feature_level::RUNTIME_SETTINGS),
         _ => None,
     }
 }
@@ -99,6 +102,7 @@ pub fn kind_name(kind: u8) -> &'static str {
         DIGEST_MARK => "digest_mark",
         FEATURE_LEVEL => "feature_level",
         TIME => "time",
+        SETTINGS => "settings",
         _ => "unknown",
     }
 }
@@ -141,6 +145,7 @@ mod tests {
             (30, "digest_mark"),
             (31, "feature_level"),
             (32, "time"),
+            (33, "settings"),
         ];
         for (number, name) in kinds {
             assert_eq!(kind_name(number), name);

@@ -13,6 +13,7 @@ use super::keys::{
     REDRIVEN_PREFIX, RELOCATIONS, SEGMENTS, SKIPPED, TIMERS, TOPICS, UNPLACED,
 };
 use super::members::Member;
+use super::settings::SETTING_PREFIX;
 use super::topics::TopicRecord;
 
 /// Name and width in bytes. Widths 1, 4 and 8 are printed as integers, others as hex.
@@ -147,6 +148,10 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
         let line =
             add(line.with("name", "redriven".to_owned()), &mut key, &[&QUEUE[..], &[("first", 8)]].concat());
         return add(line, &mut &*value, &[("next", 8)]);
+    }
+    if let Some(key) = in_meta(SETTING_PREFIX) {
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        return line.with("name", "setting".to_owned()).with("key", text(key)).with("value", text(value));
     }
     let (key_fields, value_fields, repeated) = layout(family);
     let (mut key, mut value) = (key, value);

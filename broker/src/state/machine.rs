@@ -327,6 +327,9 @@ impl Machine {
                 self.retained.write().time(command.due_time, batch);
                 ItemResult::default()
             }),
+            command::SETTINGS => {
+                decoded(item, |command| self.retained.write().settings.apply(command, batch))
+            }
             command::FEATURE_LEVEL => decoded(item, legacy_feature_level),
             _ => Err(unknown(item)),
         }

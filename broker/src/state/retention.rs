@@ -12,6 +12,7 @@ use mq_protocol::cluster::{RetentionCommand, item_result::Code};
 use mq_store::{LogIndex, LogOffset, State, WriteBatch};
 
 use super::keys::{CorruptState, DUE_TIME, FLOOR, GroupRef, KeyReader, META, SEGMENTS, SKIPPED, STORE_TIME};
+use super::settings::StoredSettings;
 use super::types::{FrameHead, MachineError, load_family};
 
 /// The replicated start of the log.
@@ -51,11 +52,12 @@ pub(crate) struct Retained {
     store_time: u64,
     written: u64,
     skipped: BTreeMap<SkippedKey, u64>,
+    pub(crate) settings: StoredSettings,
 }
 
 impl Retained {
     pub(crate) fn load(state: &dyn State, segment_size: u64) -> Result<Self, MachineError> {
-        let mut loaded = Self { segment_size, ..Self::default() };
+        let mut loaded = Self { segment_size, settings: StoredSettings::load(state)?, ..Self::default() };
         let number =
             |key| state.get(META, key).map(|value| value.map_or(Some(0), |value| KeyReader(&value).u64()));
         let (Some(due_time), Some(store_time)) = (number(DUE_TIME)?, number(STORE_TIME)?) else {

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use self::registry::Snapshot;
 use super::context::RequestContext;
 use super::kv::{self, KvApi};
+use super::settings::SettingsApi;
 use super::status;
 use crate::config::Config;
 use crate::error::NameError;
@@ -31,7 +32,8 @@ const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(super) struct RemotingApi {
     node: Arc<Node>,
-    /// The response to `GET_NAMESRV_CONFIG`.
+    settings: SettingsApi,
+    /// The part of the response to `GET_NAMESRV_CONFIG` that never changes.
     properties: String,
 }
 
@@ -53,7 +55,7 @@ impl RemotingApi {
             "clusterName={}\nnodeName={}\nlistenPort={port}\norderMessageEnable=true\nbrokerLostAfterMillis={}\n",
             config.cluster, config.node, config.limits.lost_after_ms
         );
-        Self { node, properties }
+        Self { node, settings: SettingsApi::new(config), properties }
     }
 
     pub(super) fn into_handler(self) -> RemotingHandler {
@@ -83,7 +85,12 @@ impl RemotingApi {
             request::WIPE_WRITE_PERM_OF_BROKER | request::ADD_WRITE_PERM_OF_BROKER => {
                 self.set_write_permission(request, context).await
             }
-            request::GET_NAMESRV_CONFIG => Ok(Frame::ok().with_body(self.properties.clone())),
+            request::GET_NAMESRV_CONFIG => Ok(Frame::ok().with_body(format!(
+                "{}raftmq.logging.level={}\n",
+                self.properties,
+                self.settings.level()
+            ))),
+            request::UPDATE_NAMESRV_CONFIG => self.update_settings(request),
             code => Err(unsupported(code)),
         };
         // The Java client tries another name server only when its connection ends.
@@ -91,6 +98,12 @@ impl RemotingApi {
             close.cancel();
         }
         result.unwrap_or_else(Frame::from)
+    }
+
+    fn update_settings(&self, request: &Frame) -> Result<Frame, Rejection> {
+        self.settings
+            .update(&mq_node::settings::from_properties(&request.body).map_err(Rejection::invalid)?)?;
+        Ok(Frame::ok())
     }
 
     fn read<T>(&self, read: impl FnOnce(&Snapshot<'_>) -> T) -> T {
@@ -206,7 +219,6 @@ impl RemotingApi {
 
 fn unsupported(code: i32) -> Rejection {
     let hint = match code {
-        request::UPDATE_NAMESRV_CONFIG => "; change its settings file and restart it",
         request::REGISTER_BROKER => "; RocketMQ brokers cannot join this cluster",
         _ => "",
     };

@@ -146,7 +146,10 @@ async fn tools_list_topics_and_change_entries() {
             response::INVALID_PARAMETER,
         ),
         (Frame::request(request::REGISTER_BROKER), response::REQUEST_CODE_NOT_SUPPORTED),
-        (Frame::request(request::UPDATE_NAMESRV_CONFIG), response::REQUEST_CODE_NOT_SUPPORTED),
+        (
+            Frame::request(request::UPDATE_NAMESRV_CONFIG).with_body("listenPort=1"),
+            response::INVALID_PARAMETER,
+        ),
     ] {
         assert_eq!(call(client, request.clone()).await.code, expected, "{request:?}");
     }

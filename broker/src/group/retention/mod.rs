@@ -4,6 +4,7 @@
 pub mod policy;
 mod relocate;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,9 @@ use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
 use policy::{PurgeOptions, RetentionInput, decide};
 
+/// How soon a changed `retention.clean_interval_ms` takes effect.
+const SETTINGS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The result of a retention pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeResult {
@@ -31,15 +35,41 @@ pub struct PurgeResult {
 /// Applies the retention policy to the groups that this node leads.
 #[derive(Debug)]
 pub(crate) struct Retention {
+    /// This node's settings, which those stored in a broker group override.
     pub settings: RetentionSection,
     pub disk: DiskSection,
     pub members: Arc<MemberMonitor>,
 }
 
+/// Returns the settings that were changed at run time, as far as this member has applied them.
+pub(crate) fn stored_settings(group: &BrokerGroup) -> BTreeMap<String, String> {
+    let stored = group.open().map(|open| open.view.shared().retained.read().settings.values().clone());
+    stored.unwrap_or_default()
+}
+
 impl Retention {
+    /// Returns the settings in effect for a broker group. Fails if a later release stored one that this one cannot
+    /// read, since ignoring it could delete messages early.
+    pub(crate) fn settings_of(&self, group: &BrokerGroup) -> Result<RetentionSection, BrokerError> {
+        self.settings.with_stored(&stored_settings(group)).map_err(|detail| BrokerError::Internal { detail })
+    }
+
     pub(crate) async fn run(self: Arc<Self>, group: Arc<BrokerGroup>, stop: CancellationToken) {
-        let interval = Duration::from_millis(self.settings.clean_interval_ms);
-        while tokio::time::timeout(interval, stop.cancelled()).await.is_err() {
+        let (mut stored, mut last_pass) = (BTreeMap::new(), Instant::now());
+        let mut interval = Duration::from_millis(self.settings.clean_interval_ms);
+        while tokio::time::timeout(interval.min(SETTINGS_POLL_INTERVAL), stop.cancelled()).await.is_err() {
+            let current = stored_settings(&group);
+            if current != stored {
+                stored = current;
+                self.warn_of_overrides(&group, &stored);
+                let settings = self.settings_of(&group);
+                interval =
+                    settings.map_or(interval, |settings| Duration::from_millis(settings.clean_interval_ms));
+            }
+            if last_pass.elapsed() < interval {
+                continue;
+            }
+            last_pass = Instant::now();
             let leadership = group.leadership().borrow().clone();
             if !leadership.me || !leadership.ready {
                 continue;
@@ -49,6 +79,21 @@ impl Retention {
                 self.run_pass(&group, leadership.term, PurgeOptions::default(), deadline).await
             {
                 tracing::warn!(group = group.name, %error, "retention pass failed");
+            }
+        }
+    }
+
+    fn warn_of_overrides(&self, group: &BrokerGroup, stored: &BTreeMap<String, String>) {
+        for (key, value) in stored {
+            let configured = self.settings.value(key);
+            if configured != *value {
+                tracing::warn!(
+                    group = group.name,
+                    key,
+                    %value,
+                    %configured,
+                    "a change made with updateBrokerConfig overrides this node's setting"
+                );
             }
         }
     }
@@ -66,9 +111,10 @@ impl Retention {
         if segments.is_empty() {
             return Ok(unchanged(&view));
         }
-        let input = self.input(group, &view, segments);
+        let used = self.settings_of(group)?;
+        let input = self.input(group, &used, &view, segments);
         let (due_time, log_end) = (input.due_time, input.log_end);
-        let (settings, disk, state) = (self.settings.clone(), self.disk.clone(), view.clone());
+        let (settings, disk, state) = (used.clone(), self.disk.clone(), view.clone());
         let decision = blocking(move || {
             let mut failure = None;
             let mut settled = |floor| {
@@ -84,6 +130,10 @@ impl Retention {
         let Some((segments, reason)) = decision.await? else { return Ok(unchanged(&view)) };
         let count = unpin(group, term, &segments, log_end, deadline).await?;
         let Some(&last) = segments[..count].last() else { return Ok(unchanged(&view)) };
+        // Relocation takes time, during which retention may have been raised.
+        if self.settings_of(group)? != used {
+            return Ok(unchanged(&view));
+        }
         let bound = propose_floor(group, term, due_time, last, deadline).await?;
         if bound.changed {
             let (group, below, reason) = (&group.name, last.end, reason.description());
@@ -92,9 +142,15 @@ impl Retention {
         Ok(PurgeResult { segments: if bound.changed { count } else { 0 }, bound })
     }
 
-    fn input(&self, group: &BrokerGroup, view: &StateView, segments: Vec<SealedSegment>) -> RetentionInput {
+    fn input(
+        &self,
+        group: &BrokerGroup,
+        settings: &RetentionSection,
+        view: &StateView,
+        segments: Vec<SealedSegment>,
+    ) -> RetentionInput {
         let status = group.raft.status();
-        let window = Duration::from_secs(self.settings.wait_for_member_s);
+        let window = Duration::from_secs(settings.wait_for_member_s);
         let start = group.raft.log().map(|log| log.physical_start());
         RetentionInput {
             due_time: group.raft.due_time().max(view.due_time()),

@@ -4,9 +4,8 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::{
     AdminResult, ConfirmDeliveriesRequest, DeleteExpiredCommitLogRequest, DeleteExpiredCommitLogResponse,
-    DigestMarkCommand, DigestPart, GetConfigRequest, GetConfigResponse, GetStatusRequest, GetStatusResponse,
-    GroupStatus, MarkDigestRequest, MarkDigestResponse, ReadDigestRequest, ReadDigestResponse,
-    TransferLeadershipRequest,
+    DigestMarkCommand, DigestPart, GetStatusRequest, GetStatusResponse, GroupStatus, MarkDigestRequest,
+    MarkDigestResponse, ReadDigestRequest, ReadDigestResponse, TransferLeadershipRequest,
 };
 use mq_protocol::command;
 use mq_protocol::token::ReceiptHandle;
@@ -58,13 +57,6 @@ impl AdminService {
             })
         })
         .await
-    }
-
-    /// Returns the effective settings as TOML.
-    pub async fn get_config(&self, cx: &RequestContext, _: &GetConfigRequest) -> Result<GetConfigResponse> {
-        let config = &self.broker.config;
-        let toml = toml::to_string(config).unwrap_or_else(|error| format!("# {error}\n"));
-        traced(cx, "get_config", async { Ok(GetConfigResponse { node: config.node.clone(), toml }) }).await
     }
 
     /// Appends a mark at which every member computes digests of its state.

@@ -150,7 +150,7 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
     assert_eq!((topic(client, "t").await, group(client, "g").await), before);
     let all = get(client, Frame::request(request::GET_ALL_TOPIC_CONFIG)).await;
     assert_eq!(all["topicConfigTable"], json!({ "t": before.0 }));
-    for (code, remark) in [(request::UPDATE_BROKER_CONFIG, "settings file"), (-7, "code -7")] {
+    for (code, remark) in [(request::QUERY_CONSUME_QUEUE, "queryMsgByOffset"), (-7, "code -7")] {
         let response = client.call(Frame::request(code)).await.expect("a response");
         assert!(response.code == response::REQUEST_CODE_NOT_SUPPORTED && response.remark.contains(remark));
     }

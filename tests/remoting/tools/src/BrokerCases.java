@@ -35,10 +35,13 @@ final class BrokerCases {
     static void unsupported(Case c) throws Exception {
         c.requireRaftMq();
         String address = c.cluster.masters().firstEntry().getValue();
-        c.rejected(3, "settings file", "updateBrokerConfig -b %s -k maxMessageSize -v 1", address);
+        c.rejected(29, "needs a restart", "updateBrokerConfig -b %s -k maxMessageSize -v 1", address);
         c.mqadmin("getBrokerConfig -b %s", address).hasRow("maxMessageSize", "=", 4 << 20);
+        c.mqadmin("updateBrokerConfig -b %s -k fileReservedTime -v 96", address).has("success");
+        c.mqadmin("getBrokerConfig -b %s", address).hasRow("fileReservedTime", "=", 96);
+        c.mqadmin("updateNamesrvConfig -k logging.level -v info").has("success");
         c.rejected(3, "queryMsgByOffset", "queryCq -b %s -t %s -q 0 -i 0", address, c.topic);
-        c.rejected(3, "not supported", "updateNamesrvConfig -k orderMessageEnable -v true");
+        c.rejected(29, "at run time", "updateNamesrvConfig -k orderMessageEnable -v true");
         if (c.isVersion5) {
             c.rejected(3, "mqadmin status", "haStatus -b %s", address);
             c.rejected(29, "gRPC client", "setConsumeMode -b %s -t %s -g %s -m POP", address, c.topic, c.group);

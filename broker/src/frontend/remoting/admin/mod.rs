@@ -46,6 +46,11 @@ pub(super) async fn receive(call: &Call) -> Result<Frame> {
                 None => call.on_leader().await,
             }
         }
+        code::UPDATE_BROKER_CONFIG
+            if call.service().cluster.groups.serving_named(call.broker_group()).is_some() =>
+        {
+            settings::update(call).await
+        }
         code::AUTH_CREATE_USER..=code::AUTH_LIST_ACL => check_size(acl::receive(call).await?),
         _ => call.on_leader().await,
     }
@@ -82,6 +87,7 @@ pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         code::QUERY_MESSAGE => messages::query(call, leader).await,
         code::VIEW_MESSAGE_BY_ID => messages::view(call, leader).await,
         code::GET_BROKER_CONFIG => settings::describe(call, leader.group),
+        code::UPDATE_BROKER_CONFIG => settings::update(call).await,
         code::GET_BROKER_RUNTIME_INFO => statistics::runtime(call, leader.group).await,
         code::VIEW_BROKER_STATS_DATA => statistics::rates(call),
         code::DELETE_EXPIRED_COMMITLOG => {
@@ -109,7 +115,6 @@ fn check_size(response: Frame) -> Result<Frame> {
 
 fn unsupported(request: i32) -> Rejection {
     let advice = match request {
-        code::UPDATE_BROKER_CONFIG => "; change the settings file and restart the broker",
         code::GET_ALL_CONSUMER_OFFSET | code::QUERY_CORRECTION_OFFSET => "; use consumerProgress",
         code::QUERY_CONSUME_QUEUE => "; use queryMsgByOffset or printMsgByQueue",
         code::RESUME_CHECK_HALF_MESSAGE => "; an expired transaction cannot be resumed",

@@ -1,17 +1,18 @@
-//! Reports this node's settings as Java properties: under RocketMQ's names where the tools read them, and all of them
+//! Reports and changes this node's settings as Java properties: under RocketMQ's names where the tools read them, and all of them
 //! under the prefix `raftmq`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use mq_remoting::Frame;
+use mq_protocol::cluster::UpdateSettingsRequest;
+use mq_remoting::{Frame, Rejection};
 use serde_json::{Value, json};
 
 use super::{Call, Result, data_version};
 use crate::group::BrokerGroup;
 
 pub(super) fn describe(call: &Call, group: &BrokerGroup) -> Result<Frame> {
-    let (config, leads) = (&call.service().config, group.leads());
+    let (config, leads) = (&call.admin().effective_config(Some(group)), group.leads());
     let hours: Vec<_> = config.retention.delete_when.iter().map(|hour| format!("{hour:02}")).collect();
     let settings = json!({
         "brokerClusterName": config.cluster,
@@ -40,6 +41,13 @@ pub(super) fn describe(call: &Call, group: &BrokerGroup) -> Result<Frame> {
     flatten("", &settings, &mut properties);
     let lines = properties.iter().map(|(key, value)| format!("{key}={}\n", escape(value)));
     Ok(Frame::ok().with("version", data_version(0)).with_body(lines.collect::<String>()))
+}
+
+pub(super) async fn update(call: &Call) -> Result<Frame> {
+    let settings = mq_node::settings::from_properties(&call.request.body).map_err(Rejection::invalid)?;
+    let request = UpdateSettingsRequest { settings, group: call.broker_group().to_owned() };
+    call.admin().update_settings(&call.cx, &request).await?;
+    Ok(Frame::ok())
 }
 
 fn flatten(key: &str, value: &Value, properties: &mut BTreeMap<String, String>) {

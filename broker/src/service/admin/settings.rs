@@ -1,0 +1,132 @@
+//! Reports and changes the settings of a running broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use mq_protocol::cluster::{
+    GetConfigRequest, GetConfigResponse, Setting, SettingsCommand, UpdateSettingsRequest,
+    UpdateSettingsResponse,
+};
+use mq_protocol::command;
+use mq_runtime::telemetry::{self, LogLevel};
+
+use super::{AdminService, ok};
+use crate::config::Config;
+use crate::config::changes::Changes;
+use crate::group::retention::stored_settings;
+use crate::group::{BrokerGroup, encode_command};
+use crate::model::{BrokerError, Error, ErrorCode, RequestContext, Result};
+use crate::service::traced;
+
+/// How long a follower waits to apply a committed change before it responds, so that it reports the new value.
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+impl AdminService {
+    /// Returns the effective settings as TOML. Comments list the changes made at run time.
+    pub async fn get_config(&self, cx: &RequestContext, _: &GetConfigRequest) -> Result<GetConfigResponse> {
+        let (started, groups) = (&self.broker.config, &self.broker.cluster.groups);
+        let mut notes = Vec::new();
+        for group in groups.iter() {
+            let note = |(key, value): (String, String)| {
+                let (name, own) = (&group.name, started.retention.value(&key));
+                format!(
+                    "Changed at run time in broker group {name}: {key} = {value} (this node's settings: {own})"
+                )
+            };
+            notes.extend(stored_settings(group).into_iter().map(note));
+        }
+        let agree = |group: &&Arc<BrokerGroup>| {
+            groups.iter().all(|other| stored_settings(other) == stored_settings(group))
+        };
+        let common = groups.iter().next().filter(agree);
+        if common.is_none() && !notes.is_empty() {
+            notes.push(
+                "The broker groups differ, so [retention] below shows this node's settings.".to_owned(),
+            );
+        }
+        match (telemetry::changed_level(), telemetry::environment_filter()) {
+            (Some(level), _) => {
+                notes.push(format!("Changed until the next restart: {} = \"{level}\"", LogLevel::KEY))
+            }
+            (None, Some(filter)) => notes.push(format!("MQ_LOG={filter:?} overrides {}", LogLevel::KEY)),
+            (None, None) => {}
+        }
+        let config = self.effective_config(common.map(|group| &**group));
+        let toml = toml::to_string(&config).unwrap_or_else(|error| format!("# {error}\n"));
+        let toml = notes.iter().map(|note| format!("# {note}\n")).collect::<String>() + &toml;
+        traced(cx, "get_config", async { Ok(GetConfigResponse { node: config.node, toml }) }).await
+    }
+
+    /// Returns this node's settings with the current log level, and with the retention of `group`.
+    pub(crate) fn effective_config(&self, group: Option<&BrokerGroup>) -> Config {
+        let mut config = self.broker.config.clone();
+        config.logging.level = telemetry::changed_level().unwrap_or(config.logging.level);
+        if let Some(retention) = group.and_then(|group| self.retention.settings_of(group).ok()) {
+            config.retention = retention;
+        }
+        config
+    }
+
+    /// Changes this process's log level, and the retention of the named broker group or of all on this node.
+    pub async fn update_settings(
+        &self,
+        cx: &RequestContext,
+        request: &UpdateSettingsRequest,
+    ) -> Result<UpdateSettingsResponse> {
+        let config = &self.broker.config;
+        let invalid = |problem| Error::new(ErrorCode::BadRequest, problem);
+        let Changes { level, retention } = Changes::parse(config, &request.settings).map_err(invalid)?;
+        let mut groups = match request.group.as_str() {
+            "" => config.data_groups().map(|group| group.name.clone()).collect(),
+            name => vec![name.to_owned()],
+        };
+        if retention.is_empty() {
+            groups.clear();
+        } else if groups.is_empty() {
+            return Err(invalid(format!("{} stores no broker group, so it has no retention", config.node)));
+        }
+        let results = join_all(groups.iter().map(|group| self.store_settings(cx, group, &retention))).await;
+        let mut changed = level.is_some_and(|level| level != telemetry::changed_level());
+        for (group, result) in groups.iter().zip(results) {
+            changed |=
+                result.map_err(|error| Error { message: format!("{group}: {}", error.message), ..error })?;
+        }
+        let effective = |Setting { key, value }| {
+            let value = value.or_else(|| Some(config.retention.value(&key)));
+            Setting { key, value }
+        };
+        let mut settings: Vec<_> = retention.into_iter().map(effective).collect();
+        if let Some(level) = level {
+            let failed = |problem| Error::new(ErrorCode::InternalServerError, problem);
+            settings.push(mq_node::settings::set_level(level, config.logging.level).map_err(failed)?);
+        }
+        Ok(UpdateSettingsResponse { result: Some(ok(changed)), node: config.node.clone(), settings, groups })
+    }
+
+    /// Commits `settings` in a broker group, and returns whether that changed any.
+    async fn store_settings(&self, cx: &RequestContext, name: &str, settings: &[Setting]) -> Result<bool> {
+        let request = UpdateSettingsRequest { settings: settings.to_vec(), group: name.to_owned() };
+        let is_stored = |group: &BrokerGroup| {
+            let stored = stored_settings(group);
+            settings.iter().all(|setting| stored.get(&setting.key) == setting.value.as_ref())
+        };
+        let response = self.on_leader(cx, name, &request, |group, term, deadline| async move {
+            let changed = !is_stored(&group);
+            let item = encode_command(command::SETTINGS, &SettingsCommand { settings: settings.to_vec() });
+            // A shorter retention is the way out of a full disk.
+            let proposed = group.raft.propose_ignoring_capacity(term, vec![item], deadline).await;
+            proposed.map_err(BrokerError::from)?;
+            Ok(UpdateSettingsResponse { result: Some(ok(changed)), ..UpdateSettingsResponse::default() })
+        });
+        let (response, group) = (response.await?, self.group(name)?);
+        let applied = async {
+            while !is_stored(&group) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;
+        Ok(response.result.is_some_and(|result| result.changed))
+    }
+}
