@@ -1,6 +1,9 @@
 //! Settings of `mqbroker`. [`Config::validate`] checks them before anything is opened.
 
+pub(crate) mod changes;
 mod consume;
+mod convert;
+pub mod offline;
 mod remoting;
 mod validate;
 mod warnings;
@@ -9,6 +12,7 @@ use std::path::PathBuf;
 
 pub use mq_auth::{AuthMode, AuthSection};
 pub use mq_raft::{GroupSection, MemberSection, TimerProfile, TimersSection};
+pub use mq_runtime::telemetry::LoggingSection;
 use serde::{Deserialize, Serialize};
 
 pub use self::consume::ConsumeSection;
@@ -75,6 +79,8 @@ pub struct Config {
     pub consume: ConsumeSection,
     /// RocketMQ's remoting protocol.
     pub remoting: RemotingSection,
+    /// The log on stderr.
+    pub logging: LoggingSection,
 }
 
 impl Config {
@@ -89,7 +95,7 @@ impl Config {
 }
 
 /// `[retention]`: when CommitLog segments are deleted. Each group's leader decides and replicates the
-/// decision.
+/// decision. A value that was set with `mqadmin updateBrokerConfig` overrides the one here.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RetentionSection {
@@ -168,8 +174,8 @@ impl Default for DiskSection {
 #[derive(Debug, Clone, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NameSection {
-    /// API addresses (`host:9876`) of the name servers. Default: none, in which case brokers serve routes on
-    /// their own.
+    /// API addresses (`host:9876`) of the name servers. Default: the variable `NAMESRV_ADDR`. With an empty list,
+    /// brokers serve routes on their own.
     /// An entry may itself be a list separated by `;` or `,`, like RocketMQ's `namesrvAddr`.
     #[serde(deserialize_with = "address_lists")]
     pub members: Vec<String>,
@@ -358,6 +364,7 @@ impl Default for Config {
             node_tls: NodeTlsSection::default(),
             consume: ConsumeSection::default(),
             remoting: RemotingSection::default(),
+            logging: LoggingSection::default(),
         }
     }
 }

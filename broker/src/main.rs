@@ -8,17 +8,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use mq_broker::config::offline::{self, NameServerArg};
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, Config, Deps, StartError, recovery};
 use mq_node::listener::Bound;
-use mq_node::monitoring;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
+use mq_node::{monitoring, settings};
 use mq_runtime::admin_http::{self, Readiness};
 use mq_runtime::completions::Completions;
 use mq_runtime::exit::Exit;
-use mq_runtime::host_port::NAME_SERVER_VARIABLE;
 use mq_runtime::metrics::Metrics;
-use mq_runtime::process;
+use mq_runtime::{process, telemetry};
 use mq_store::dump::command;
 use mq_store::{rollback, seeded};
 
@@ -40,6 +40,9 @@ enum Command {
     /// Run a single-node development broker that needs no name server and creates topics and consumer groups
     /// on first use.
     Dev(dev::Dev),
+    /// Check or convert a settings file, without starting the broker.
+    #[command(subcommand)]
+    Config(offline::Command),
     /// Print the identity, log frames, messages and state in a stopped node's data directory, without
     /// modifying it.
     Dump(Dump),
@@ -90,9 +93,11 @@ struct Dump {
 struct Run {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Name server addresses (`host:port`), separated by `;` or `,`. Overrides the setting `name.members`.
-    #[arg(short = 'n', long, alias = "namesrvAddr", value_name = "ADDRESSES")]
-    namesrv: Option<String>,
+    #[command(flatten)]
+    namesrv: NameServerArg,
+    /// Print the effective settings as TOML, with the origin of each, and exit.
+    #[arg(short = 'p', long = "print-config", visible_alias = "printConfigItem")]
+    print: bool,
 }
 
 type NotStarted = process::NotStarted<StartError>;
@@ -114,6 +119,7 @@ fn main() -> ExitCode {
         Some(Command::Restore { config, from, group }) => startup::run_offline("mqbroker restore", || {
             mq_broker::restore::restore(&load(config)?, &from, &group)
         }),
+        Some(Command::Config(command)) => process::run_and_exit(|| command.run()),
         Some(Command::Dev(dev)) => process::run_and_exit(|| run_dev(dev)),
         Some(Command::Completions(completions)) => completions.run(Cli::command()),
         None => process::run_and_exit(|| run(cli.run)),
@@ -126,26 +132,22 @@ fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
     Ok(loaded.settings)
 }
 
-fn run(Run { mut config, namesrv }: Run) -> Result<Exit, NotStarted> {
-    config.set.extend(namesrv.map(|list| format!("name.members=[{}]", toml::Value::String(list))));
-    let mut loaded = config.into_sources().load::<Config>()?;
-    if let Err(error) = loaded.settings.validate() {
-        return Err(loaded.reject(&error.key, error.problem).into());
+fn run(Run { config, namesrv, print }: Run) -> Result<Exit, NotStarted> {
+    let loaded = offline::load(config, namesrv)?;
+    let warnings = offline::validate(&loaded);
+    if print {
+        return settings::print_effective(&loaded, warnings);
     }
-    loaded.unknown_environment.retain(|name| name != seeded::VARIABLE);
-    let mut warnings = loaded.environment_warnings();
-    let namesrv_addr = std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default();
-    warnings.extend(loaded.settings.warnings(&namesrv_addr.to_string_lossy()));
-    warnings.extend(loaded.settings.security_warnings());
-    startup::init_logging(&mq_raft::log_filter("info"), &warnings)?;
+    telemetry::start(loaded.settings.logging, mq_raft::log_filter, &warnings?)?;
     block_on(serve(&loaded.settings, None))
 }
 
 fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {
     let _temporary = dev.create_temporary_directory()?;
-    let config = dev.to_config();
+    let mut config = dev.to_config();
+    config.logging.level = telemetry::LogLevel::Warn;
     let warnings = [dev::environment_warnings(), config.warnings(""), config.security_warnings()].concat();
-    startup::init_logging(&mq_raft::log_filter("warn"), &warnings)?;
+    telemetry::start(config.logging, mq_raft::log_filter, &warnings)?;
     block_on(serve(&config, Some(&dev)))
 }
 

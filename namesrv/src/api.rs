@@ -10,6 +10,7 @@ mod remoting;
 mod report;
 mod response;
 mod rocketmq;
+mod settings;
 mod status;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use mq_protocol::cluster::acl_sync_server::AclSyncServer;
 use mq_protocol::cluster::kv_server::KvServer;
 use mq_protocol::cluster::registry_admin_server::RegistryAdminServer;
 use mq_protocol::cluster::registry_server::RegistryServer;
+use mq_protocol::cluster::settings_admin_server::SettingsAdminServer;
 use mq_protocol::headers::{self, parse_timeout};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use mq_remoting::server::IDLE_TIMEOUT;
@@ -53,7 +55,7 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
         drain_timeout: Duration::from_secs(2),
         ..Limits::new(bound.port(), connections_max)
     };
-    let guarded = |bytes_max| GuardedRoutes::new(routes(node), node.guard.clone(), bytes_max);
+    let guarded = |bytes_max| GuardedRoutes::new(routes(node, config), node.guard.clone(), bytes_max);
     let (own, rocketmq) = (guarded(REQUEST_BYTES_MAX), guarded(ROUTE_QUERY_BYTES_MAX));
     let handler = RemotingApi::new(node.clone(), config, bound.address().port()).into_handler();
     let permits = Arc::new(Semaphore::new(connections_max as usize));
@@ -75,7 +77,7 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
     })
 }
 
-fn routes(node: &Arc<Node>) -> Routes {
+fn routes(node: &Arc<Node>, config: &Config) -> Routes {
     let registry = RegistryServer::new(registry::RegistryApi { node: node.clone() });
     let messaging = MessagingServiceServer::new(rocketmq::RouteApi { node: node.clone() });
     let kv = KvServer::new(kv::KvApi { node: node.clone() });
@@ -94,6 +96,7 @@ fn routes(node: &Arc<Node>) -> Routes {
         .add_service(AclSyncServer::new(acl::AclApi { node: node.clone() }))
         .add_service(members)
         .add_service(backup)
+        .add_service(SettingsAdminServer::new(settings::SettingsApi::new(config)))
         .add_service(RegistryAdminServer::new(registry::RegistryApi { node: node.clone() }))
         .add_service(messaging.max_decoding_message_size(REQUEST_BYTES_MAX))
 }

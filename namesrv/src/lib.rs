@@ -32,7 +32,8 @@ mod sweep;
 #[expect(deprecated, reason = "re-exports a deprecated alias")]
 pub use compat::Unusable;
 pub use config::{
-    Config, InvalidSetting, Limits, LogSection, MemberSection, NameSection, TimerProfile, TimersSection,
+    Config, InvalidSetting, Limits, LogSection, LoggingSection, MemberSection, NameSection, TimerProfile,
+    TimersSection, offline,
 };
 pub use mq_node::Deps;
 pub use server::{NameServer, StartError};

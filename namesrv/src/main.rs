@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use mq_namesrv::dump::Names;
-use mq_namesrv::{Config, Deps, NameServer, StartError, recovery};
-use mq_node::monitoring;
+use mq_namesrv::{Config, Deps, NameServer, StartError, offline, recovery};
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
+use mq_node::{monitoring, settings};
 use mq_runtime::completions::Completions;
 use mq_runtime::exit::Exit;
 use mq_runtime::metrics::Metrics;
-use mq_runtime::{admin_http, process};
+use mq_runtime::{admin_http, process, telemetry};
 use mq_store::dump::command;
 use mq_store::{rollback, seeded};
 
@@ -30,10 +30,16 @@ struct Cli {
     command: Option<Command>,
     #[command(flatten)]
     config: ConfigArgs,
+    /// Print the effective settings as TOML, with the origin of each, and exit.
+    #[arg(short = 'p', long = "print-config", visible_alias = "printConfigItem")]
+    print: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Check a settings file, without starting the name server.
+    #[command(subcommand)]
+    Config(offline::Command),
     /// Print the identity, log frames, commands and state in a stopped node's data directory, without modifying it.
     Dump(command::Arguments),
     /// Truncate a stopped node's log at a corrupt entry that no member can repair. Loses acknowledged data.
@@ -74,7 +80,8 @@ fn main() -> ExitCode {
         Some(Command::Restore { config, from }) => {
             startup::run_offline("mqnamesrv restore", || mq_namesrv::restore::restore(&load(config)?, &from))
         }
-        None => process::run_and_exit(|| run(cli.config)),
+        Some(Command::Config(command)) => process::run_and_exit(|| command.run()),
+        None => process::run_and_exit(|| run(cli.config, cli.print)),
     }
 }
 
@@ -84,14 +91,14 @@ fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
     Ok(loaded.settings)
 }
 
-fn run(args: ConfigArgs) -> Result<Exit, NotStarted> {
+fn run(args: ConfigArgs, print: bool) -> Result<Exit, NotStarted> {
     seeded::admit().map_err(startup::invalid_environment)?;
     let loaded = args.into_sources().load::<Config>()?;
-    if let Err(error) = loaded.settings.validate() {
-        return Err(loaded.reject(&error.key, error.problem).into());
+    let warnings = offline::validate(&loaded);
+    if print {
+        return settings::print_effective(&loaded, warnings);
     }
-    let warnings = [loaded.environment_warnings(), loaded.settings.security_warnings()].concat();
-    startup::init_logging(&mq_raft::log_filter("info"), &warnings)?;
+    telemetry::start(loaded.settings.logging, mq_raft::log_filter, &warnings?)?;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     startup::block_on(runtime.worker_threads(2).thread_name("api"), serve(&loaded.settings))
 }

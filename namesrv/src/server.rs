@@ -68,7 +68,7 @@ impl StartFailure for StartError {
 }
 
 /// Returns the connection limit of gRPC and that of remoting: the configured one, reduced to fit the open-file limit.
-fn connections(config: &Config) -> Result<u32, FileLimitError> {
+pub(crate) fn connections(config: &Config) -> Result<u32, FileLimitError> {
     // Descriptors for Raft connections, metrics, probes, the identity file, checkpoints and snapshots in
     // transit.
     const RESERVED: u64 = 576;

@@ -7,6 +7,8 @@ mod compat;
 pub mod exposure;
 pub mod listener;
 pub mod monitoring;
+pub mod properties;
+pub mod settings;
 pub mod startup;
 mod throttle;
 pub mod tls;

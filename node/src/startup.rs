@@ -41,7 +41,7 @@ impl Deps {
 #[derive(Debug, clap::Args)]
 pub struct ConfigArgs {
     /// Read settings from this TOML file.
-    #[arg(short = 'c', long, value_name = "FILE")]
+    #[arg(short = 'c', long, visible_alias = "configFile", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Override one setting, taking precedence over the file and the environment. May be repeated.
     #[arg(long, value_name = "KEY=VALUE")]

@@ -30,6 +30,9 @@ pub const ACL: u32 = 6;
 /// A dead letter can be redriven to its consumer group.
 pub const REDRIVE: u32 = 7;
 
+/// A broker group stores the settings that were changed at run time.
+pub const RUNTIME_SETTINGS: u32 = 7;
+
 /// The highest level this build supports.
 pub const LATEST: u32 = 7;
 

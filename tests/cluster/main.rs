@@ -20,6 +20,7 @@ mod restart;
 mod rust_consumers;
 mod scale_out;
 mod security;
+mod settings;
 mod setup_script;
 mod upgrade;
 

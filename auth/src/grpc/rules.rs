@@ -40,6 +40,7 @@ fn listed(path: &'static str) -> Option<Rule> {
         "MessageAdmin" => messages(name)?,
         "MemberAdmin" => members(name)?,
         "ClientAdmin" if name == "ListAllClients" => fixed(R::cluster(A::GET)),
+        "SettingsAdmin" => change_settings(),
         "Registry" | "RegistryAdmin" | "Kv" | "AclAdmin" => name_server(name)?,
         // A backup contains every message and every secret.
         "Backup" => (Class::Waiting, Needs::Fixed(R::SUPER)),
@@ -308,6 +309,11 @@ fn broker(method: &str) -> Option<(Class, Needs)> {
         "CheckTransaction" | "ConfirmDeliveries" => fixed(R::NODE),
         _ => return None,
     })
+}
+
+/// Retention deletes messages of every topic.
+fn change_settings() -> (Class, Needs) {
+    change!(c::UpdateSettingsRequest, R::SUPER)
 }
 
 fn members(method: &str) -> Option<(Class, Needs)> {

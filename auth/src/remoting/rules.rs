@@ -25,6 +25,8 @@ pub(super) fn class(code: i32) -> Class {
         | CLONE_GROUP_OFFSET
         | CONSUME_MESSAGE_DIRECTLY
         | DELETE_EXPIRED_COMMITLOG
+        | UPDATE_BROKER_CONFIG
+        | UPDATE_NAMESRV_CONFIG
         | PUT_KV_CONFIG
         | DELETE_KV_CONFIG
         | WIPE_WRITE_PERM_OF_BROKER
@@ -168,9 +170,7 @@ fn of_cluster(code: i32) -> Option<R> {
         | GET_PRODUCER_CONNECTION_LIST
         | GET_BROKER_CONSUME_STATS
         | VIEW_BROKER_STATS_DATA => R::cluster(A::GET),
-        UPDATE_BROKER_CONFIG
-        | UPDATE_NAMESRV_CONFIG
-        | PUT_KV_CONFIG
+        PUT_KV_CONFIG
         | DELETE_KV_CONFIG
         | REGISTER_BROKER
         | UNREGISTER_BROKER
@@ -180,7 +180,7 @@ fn of_cluster(code: i32) -> Option<R> {
         | CLEAN_EXPIRED_CONSUMEQUEUE
         | CLEAN_UNUSED_TOPIC
         | DELETE_EXPIRED_COMMITLOG => R::cluster(A::UPDATE),
-        AUTH_CREATE_USER..=AUTH_LIST_ACL => R::SUPER,
+        UPDATE_BROKER_CONFIG | UPDATE_NAMESRV_CONFIG | AUTH_CREATE_USER..=AUTH_LIST_ACL => R::SUPER,
         // Brokers send these to clients, and do not serve them.
         CHECK_TRANSACTION_STATE
         | NOTIFY_CONSUMER_IDS_CHANGED

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::cluster::placement_admin_client::PlacementAdminClient;
+use mq_protocol::cluster::settings_admin_client::SettingsAdminClient;
 use mq_protocol::cluster::{self, AdminResult, GetStatusRequest, GetStatusResponse};
 use mq_protocol::forward::Failure;
 use mq_raft::{LeaderInfo, MemberView};
@@ -41,6 +42,8 @@ macro_rules! responses {
 responses!(ListTopicsResponse, ListSubscriptionGroupsResponse, MarkDigestResponse, ReadDigestResponse);
 responses!(ReadQueueResponse, QueueOffsetsResponse, DeleteExpiredCommitLogResponse, FindMessagesResponse);
 responses!(ListClientsResponse, ListGivenUpResponse, GetBacklogResponse, ResetOffsetResponse);
+
+responses!(UpdateSettingsResponse);
 
 macro_rules! operations {
     ($client:ident: $($method:ident($request:ident) -> $response:ident;)+) => {$(
@@ -78,6 +81,11 @@ operations! {
     find_messages(FindMessagesRequest) -> FindMessagesResponse;
     reset_offset(ResetOffsetRequest) -> ResetOffsetResponse;
     confirm_deliveries(ConfirmDeliveriesRequest) -> AdminResult;
+}
+
+operations! {
+    SettingsAdminClient:
+    update_settings(UpdateSettingsRequest) -> UpdateSettingsResponse;
 }
 
 pub(super) fn check<T: AdminResponse>(mut response: T) -> Result<T> {

@@ -15,6 +15,7 @@ mod messages;
 mod reach;
 mod request;
 mod resources;
+mod settings;
 mod status;
 use std::sync::Arc;
 use std::time::Duration;

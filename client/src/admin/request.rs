@@ -49,7 +49,7 @@ impl_admin_response! {
     ChangeAclResponse, DeleteExpiredCommitLogResponse, FindMessagesResponse, GetClusterResponse, GetKvResponse, GetNameStatusResponse,
     GetTopicRouteResponse, ListClientsResponse, ListGivenUpResponse, ListKvResponse, ListSubscriptionGroupsResponse,
     ListTopicRoutesResponse, ListTopicsResponse, MarkDigestResponse, QueueOffsetsResponse, ReadQueueResponse,
-    ListUsersResponse, ResetOffsetResponse
+    ListUsersResponse, ResetOffsetResponse, UpdateSettingsResponse
 }
 
 impl Admin {

@@ -164,6 +164,7 @@ fn cluster_rpcs() -> Rows {
         (Super, rpc("AclAdmin/ChangeAcl", message!(c::ChangeAclRequest { changes: new_user("new", "All *") }))),
         (Super, rpc("AclAdmin/ListUsers", ())),
         (Super, rpc("Backup/CopyGroup", message!(c::CopyGroupRequest { group: "absent" }))),
+        (Super, rpc("SettingsAdmin/UpdateSettings", ())),
         (Node, rpc("AclSync/GetAclTable", ())),
     ];
     // These name no Raft group, so a node rejects them without acting.
@@ -255,6 +256,8 @@ fn admin_codes(offset: u64) -> Rows {
         (LIST_GROUPS, remoting(GET_ALL_SUBSCRIPTIONGROUP_CONFIG, "")),
         (GET_CLUSTER, remoting(GET_BROKER_CONFIG, "")),
         (GET_CLUSTER, remoting(GET_NAMESRV_CONFIG, "")),
+        (Super, remoting(UPDATE_BROKER_CONFIG, "")),
+        (Super, remoting(UPDATE_NAMESRV_CONFIG, "")),
         (GET_CLUSTER, remoting(GET_BROKER_RUNTIME_INFO, "")),
         (GET_CLUSTER, remoting(GET_BROKER_CONSUME_STATS, "isOrder=false")),
         (GET_CLUSTER, remoting(VIEW_BROKER_STATS_DATA, "statsName=TOPIC_PUT_NUMS statsKey=orders")),
@@ -296,7 +299,7 @@ fn other_codes() -> Rows {
         // Servers send these to clients.
         CHECK_TRANSACTION_STATE, NOTIFY_CONSUMER_IDS_CHANGED, RESET_CONSUMER_CLIENT_OFFSET, GET_CONSUMER_STATUS_FROM_CLIENT,
         PUSH_REPLY_MESSAGE_TO_CLIENT,
-        UPDATE_BROKER_CONFIG, UPDATE_NAMESRV_CONFIG, GET_ALL_CONSUMER_OFFSET, GET_ALL_DELAY_OFFSET, REGISTER_BROKER,
+        GET_ALL_CONSUMER_OFFSET, GET_ALL_DELAY_OFFSET, REGISTER_BROKER,
         UNREGISTER_BROKER, REGISTER_TOPIC_IN_NAMESRV, QUERY_CORRECTION_OFFSET, QUERY_CONSUME_QUEUE, RESUME_CHECK_HALF_MESSAGE,
         POP_MESSAGE,
     ];

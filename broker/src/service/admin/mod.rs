@@ -12,6 +12,7 @@ mod maintenance;
 mod messages;
 mod progress;
 mod queues;
+mod settings;
 mod storage;
 mod topics;
 mod transactions;

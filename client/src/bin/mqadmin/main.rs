@@ -33,6 +33,7 @@ mod retired;
 mod rocketmq;
 mod security;
 mod send;
+mod settings;
 mod status;
 mod survey;
 mod tail;
@@ -107,6 +108,8 @@ enum Command {
     #[command(flatten)]
     RocketMq(rocketmq::RocketMqCommand),
     #[command(flatten)]
+    Settings(settings::SettingsCommand),
+    #[command(flatten)]
     User(users::UserCommand),
     /// Import RocketMQ 4's plain_acl.yml in one atomic change, replacing users of the same names
     #[command(name = "importAcl")]
@@ -160,6 +163,7 @@ async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliRes
     }
     let brokers_take_precedence = match command {
         Command::User(command) => return options.select_name_servers(command.broker_address()).await,
+        Command::Settings(command) => return command.select_servers(options).await,
         Command::ImportAcl(_) => return options.select_name_servers(None).await,
         Command::RocketMq(command) => {
             if let Some(address) = command.broker_address()
@@ -205,6 +209,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::Member(command) => members::run(&options, command).await,
         Command::JoinNode(arguments) => join::run(&options, &arguments).await,
         Command::RocketMq(command) => rocketmq::run(options, command).await,
+        Command::Settings(command) => settings::run(&options, command).await,
         Command::User(command) => users::run(&options, command).await,
         Command::ImportAcl(arguments) => import_acl::run(&options, &arguments).await,
         Command::Init(arguments) => init::run(&options, &arguments),
