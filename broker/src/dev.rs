@@ -46,7 +46,7 @@ pub struct Dev {
     /// Listen address for the HTTP endpoint `/metrics`.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:5557")]
     metrics_listen: String,
-    /// Listen address for the HTTP probes `/livez` and `/readyz`.
+    /// Listen address for the web console and the HTTP probes.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8082")]
     admin_listen: String,
 }
@@ -108,6 +108,7 @@ impl Dev {
             ..Config::default()
         };
         config.broker.group = vec![GroupSection { name: "broker-dev".into(), members: vec![member] }];
+        config.console.enabled = true;
         config.log.segment_size = 256 << 20;
         config
     }
@@ -134,6 +135,7 @@ pub async fn announce(
         format!("probes     http://{probes}/readyz    metrics http://{metrics}/metrics"),
         format!("data       {}", data.display()),
         format!("namesrv    {routes}    (namesrvAddr of remoting clients, such as DefaultMQProducer)"),
+        format!("console    http://{probes}/"),
     ];
     // One write, because a reader may close the pipe after the line that it wants.
     print!("{}", lines.join("\n") + "\n");

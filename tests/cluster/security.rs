@@ -9,6 +9,7 @@ macro_rules! message {
     }};
 }
 
+mod console;
 mod enumeration;
 mod operations;
 mod requests;

@@ -130,12 +130,23 @@ impl Transport {
 
     /// Returns the status and the text of the response to an HTTP request, or `None` if there is none.
     pub async fn get(&self, address: &str, path: &str, user: Option<&User>) -> Option<(u16, String)> {
+        self.http(address, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n"), user, "").await
+    }
+
+    /// Like [`Self::get`]. `head` is the request line and the headers.
+    pub async fn http(
+        &self,
+        address: &str,
+        head: &str,
+        user: Option<&User>,
+        body: &str,
+    ) -> Option<(u16, String)> {
         let basic = |user: &User| {
             let encoded = base64::prelude::BASE64_STANDARD.encode(format!("{}:{}", user.name, user.secret));
             format!("Authorization: Basic {encoded}\r\n")
         };
         let header = user.map(basic).unwrap_or_default();
-        let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{header}\r\n");
+        let request = format!("{head}Connection: close\r\n{header}\r\n{body}");
         let (mut stream, mut response) = (self.connect(address, None).await.ok()?, Vec::new());
         stream.write_all(request.as_bytes()).await.ok()?;
         // An unclean end of the connection leaves what was read.

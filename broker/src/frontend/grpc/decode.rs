@@ -24,7 +24,7 @@ fn known<E: TryFrom<i32>>(field: &str, value: i32) -> Result<E> {
     E::try_from(value).map_err(|_| bad_request(format!("unknown {field} {value}")))
 }
 
-pub(super) fn send(
+pub(in crate::frontend) fn send(
     messages: Vec<v2::Message>,
     metadata: &MetadataMap,
     limits: &Limits,

@@ -2,7 +2,7 @@
 
 mod address;
 mod call;
-mod decode;
+pub(super) mod decode;
 mod inflate;
 mod language;
 mod namespace;

@@ -1,7 +1,10 @@
 //! Lists connected clients.
 
 use mq_protocol::cluster::list_clients_request::Of;
-use mq_protocol::cluster::{ClientSubscription, ConnectedClient, ListClientsRequest, ListClientsResponse};
+use mq_protocol::cluster::{
+    ClientSubscription, ConnectedClient, ListAllClientsRequest, ListAllClientsResponse, ListClientsRequest,
+    ListClientsResponse, ListedClient,
+};
 use mq_protocol::names;
 
 use super::{AdminService, ok};
@@ -21,6 +24,29 @@ impl AdminService {
     ) -> Result<ListClientsResponse> {
         traced(cx, "list_clients", async { list(&self.broker.clients, &self.broker.config.node, request) })
             .await
+    }
+
+    /// Lists the producers and consumers that are known to this node.
+    pub fn list_all_clients(&self, request: &ListAllClientsRequest) -> ListAllClientsResponse {
+        let mut all = Vec::new();
+        self.broker.clients.visit(|id, client| {
+            all.extend(client.connected().then(|| (id.to_owned(), client.clone())));
+        });
+        let filter = request.filter.to_lowercase();
+        all.retain(|(id, client)| {
+            let mut names =
+                [id, &client.group].into_iter().chain(client.topics.iter().map(|used| &used.topic));
+            names.any(|name| name.to_lowercase().contains(&filter))
+        });
+        all.sort_unstable_by(|(a, one), (b, other)| (a, &one.group).cmp(&(b, &other.group)));
+        let more = all.len() > MAX_PAGE_SIZE;
+        let clients = all.into_iter().take(MAX_PAGE_SIZE).map(|(id, client)| ListedClient {
+            consumer_group: client.group.clone(),
+            protocol: client.protocol.to_owned(),
+            topics: client.topics.iter().map(|used| used.topic.clone()).collect(),
+            client: Some(client_info(id, client, &self.broker.config.node)),
+        });
+        ListAllClientsResponse { result: Some(ok(false)), clients: clients.collect(), more }
     }
 }
 

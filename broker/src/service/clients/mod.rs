@@ -130,7 +130,7 @@ impl Client {
     }
 
     /// Returns whether the connection is open. A connection to another node is assumed to be.
-    fn connected(&self) -> bool {
+    pub(crate) fn connected(&self) -> bool {
         self.node.is_some() || self.connection.is_open()
     }
 

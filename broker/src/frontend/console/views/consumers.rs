@@ -1,0 +1,167 @@
+//! The lag of all consumer groups, and one consumer group with its queues and consumers.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use maud::{Markup, html};
+use mq_protocol::cluster::GetConsumerProgressRequest;
+use mq_protocol::cluster::list_clients_request::Of;
+use mq_protocol::names::resource_key;
+
+use super::clients;
+use crate::frontend::console::chart::{self, SERIES_MAX, Series};
+use crate::frontend::console::layout::Page;
+use crate::frontend::console::params::{bad_request, group_url};
+use crate::frontend::console::progress::{Name, Progress, Queue, Totals};
+use crate::frontend::console::session::Session;
+use crate::frontend::console::widgets::{
+    card, count, duration, empty, filter_form, group_link, label, open_by_name, or_none, paginate,
+    passes_filter, table, tiles, topic_link, warnings,
+};
+use crate::model::{ErrorCode, Result, resource};
+
+const TITLE: &str = "Consumer groups";
+
+/// Draws the consumer groups with the most lag. The caller checks that the user may see the progress of all.
+pub(super) fn lag_chart(session: &Session) -> Markup {
+    let latest = session.history.latest().into_iter().map(|(name, _)| name);
+    let matching =
+        latest.filter(|(namespace, name)| passes_filter(&session.params, &resource_key(namespace, name)));
+    // In the order of their names, so that they keep their colours.
+    let shown = BTreeSet::from_iter(matching.take(SERIES_MAX));
+    let series = |name: &Name| Series::lag(resource_key(&name.0, &name.1), &session.history.of(name));
+    let series = Vec::from_iter(shown.iter().map(series));
+    card(
+        "Consumer lag",
+        chart::lines("Unacknowledged messages of the consumer groups with the most lag", &series),
+    )
+}
+
+pub(super) async fn list(session: &Session) -> Result<Page> {
+    let params = &session.params;
+    let Progress { groups, gaps } = match session.gather("", &GetConsumerProgressRequest::default()).await {
+        Err(error) if error.code == ErrorCode::Forbidden => {
+            let form = open_by_name(params, "/consumer", ("group", "Consumer group"));
+            return Ok(Page::fixed(TITLE, form).with_error(&error));
+        }
+        result => result?.into(),
+    };
+    let matching = groups.iter().filter(|(name, _)| passes_filter(params, &resource_key(&name.0, &name.1)));
+    let mut groups: Vec<_> = matching.map(|(name, queues)| (name, queues, Totals::of(queues))).collect();
+    // By the order of magnitude, so that rows do not swap places every second.
+    groups.sort_by_key(|(_, _, totals)| Reverse(totals.lag.checked_ilog10().filter(|digits| *digits >= 2)));
+    let (shown, pager) = paginate(params, &["filter"], &groups)?;
+    let rows = html! {
+        @for (name, queues, totals) in shown {
+            @let topics = BTreeSet::from_iter(queues.iter().map(|queue| label(&queue.topic)));
+            tr {
+                th scope="row" { (group_link(&resource(&name.0, &name.1))) }
+                td.wrap { (or_none(&Vec::from_iter(topics).join(", "))) }
+                (totals_cells(totals))
+                td.trend { (chart::sparkline(&session.history.of(name))) }
+            }
+        }
+    };
+    let headings = ["Consumer group", "Topics", "#Lag", "#In flight", "#Oldest", "Lag, last 2 min"];
+    let content = match (groups.is_empty(), params.text("filter")) {
+        (true, "") => {
+            card("", empty("No consumer groups yet", "Start a consumer, or run mqadmin group create."))
+        }
+        (true, _) => card("", empty("No consumer group matches", "The filter looks for a part of the name.")),
+        (false, _) => html! { (lag_chart(session)) (card("", html! { (table(&headings, rows)) (pager) })) },
+    };
+    Ok(Page::live(TITLE, html! { (warnings(&gaps)) (content) }).with_actions(filter_form(params, "groups")))
+}
+
+fn totals_cells(totals: &Totals) -> Markup {
+    html! {
+        td.number.strong[totals.lag > 0] { (count(totals.lag)) }
+        td.number { (count(totals.in_flight)) }
+        td.number { (duration(totals.age_ms)) }
+    }
+}
+
+/// Lists the consumer groups of one topic.
+pub(super) fn of_topic(progress: &Progress) -> Markup {
+    const ROWS_MAX: usize = 50;
+    if progress.groups.is_empty() {
+        return empty("No consumer groups", "None has received from this topic yet.");
+    }
+    let rows = html! {
+        @for ((namespace, name), queues) in progress.groups.iter().take(ROWS_MAX) {
+            tr { th scope="row" { (group_link(&resource(namespace, name))) } (totals_cells(&Totals::of(queues))) }
+        }
+    };
+    html! {
+        (table(&["Consumer group", "#Lag", "#In flight", "#Oldest"], rows))
+        @if progress.groups.len() > ROWS_MAX { p.pager { "The first " (ROWS_MAX) " of " (progress.groups.len()) } }
+    }
+}
+
+pub(super) async fn show(session: &Session) -> Result<Page> {
+    let group = session.params.resource("group");
+    if group.name.is_empty() {
+        return Err(bad_request("a consumer group is required"));
+    }
+    let name = (group.namespace.clone(), group.name.clone());
+    let request = GetConsumerProgressRequest {
+        namespace: group.namespace.clone(),
+        consumer_group: group.name.clone(),
+        with_clients: true,
+        ..GetConsumerProgressRequest::default()
+    };
+    let (gathered, consumers) = tokio::join!(
+        session.gather("", &request),
+        clients::section(session, "Consumers", &group.namespace, Of::SubscriptionGroup(group.name.clone())),
+    );
+    let Progress { mut groups, gaps } = gathered?.into();
+    let (queues, samples) = (groups.remove(&name).unwrap_or_default(), session.history.of(&name));
+    let totals = Totals::of(&queues);
+    let figures = [
+        ("Lag", count(totals.lag)),
+        ("In flight", count(totals.in_flight)),
+        ("Oldest unacknowledged", duration(totals.age_ms)),
+        ("Queues", count(queues.len() as u64)),
+    ];
+    let lag = [Series::lag("Unacknowledged".to_owned(), &samples)];
+    let rates = [
+        Series::rate("Arriving", &samples, |sample| sample.arrived),
+        Series::rate("Consumed", &samples, |sample| sample.arrived.saturating_sub(sample.lag)),
+    ];
+    let body = html! {
+        (warnings(&gaps))
+        (tiles(&figures))
+        div.columns {
+            (card("Lag", chart::lines("Unacknowledged messages", &lag)))
+            (card("Messages per second", chart::lines("Arriving and consumed messages per second", &rates)))
+        }
+        (consumers)
+        (card("Queues", queue_table(session, queues)?))
+    };
+    let actions = html! { a.button href=(group_url("/dead-letters/group", &group, &[])) { "Dead letters" } };
+    Ok(Page::live(label(&group), body).with_actions(actions))
+}
+
+fn queue_table(session: &Session, mut queues: Vec<Queue>) -> Result<Markup> {
+    if queues.is_empty() {
+        return Ok(empty("Nothing consumed yet", "Queues appear with the first receive."));
+    }
+    queues.sort_by_cached_key(|queue| label(&queue.topic));
+    let (shown, pager) = paginate(&session.params, &["namespace", "group"], &queues)?;
+    let rows = html! {
+        @for queue in shown {
+            tr {
+                td { (topic_link(&queue.topic)) }
+                td { (queue.broker_group) }
+                td.number { (queue.state.queue) }
+                td.number { (count(queue.state.broker_offset)) }
+                td.number { (count(queue.state.consumer_offset)) }
+                (totals_cells(&Totals::of(std::slice::from_ref(queue))))
+                td.id.wrap { (or_none(&queue.state.clients.join(", "))) }
+            }
+        }
+    };
+    let offsets = ["Topic", "Broker group", "#Queue", "#Broker offset", "#Consumer offset"];
+    let headings = [&offsets[..], &["#Lag", "#In flight", "#Oldest", "Clients"]].concat();
+    Ok(html! { (table(&headings, rows)) (pager) })
+}

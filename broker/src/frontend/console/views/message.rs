@@ -1,0 +1,184 @@
+//! One message, and where it stands for the consumer groups.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use maud::{Markup, html};
+use mq_protocol::cluster::explain_message_request::By;
+use mq_protocol::cluster::explanation::State;
+use mq_protocol::cluster::{ExplainMessageRequest, Explanation};
+use mq_protocol::message::properties::name;
+
+use super::search::{self, Located};
+use super::topics::consumers_of;
+use crate::frontend::console::layout::Page;
+use crate::frontend::console::params::bad_request;
+use crate::frontend::console::session::Session;
+use crate::frontend::console::widgets::{
+    badge, card, count, empty, group_link, or_none, table, text_field, time, topic_link, warnings,
+};
+use crate::model::{Error, ErrorCode, Resource, Result, resource};
+
+const TEXT_BYTES_MAX: usize = 64 << 10;
+const BINARY_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of consumer groups that are explained without being named.
+const GROUPS_MAX: usize = 10;
+
+pub(super) async fn show(session: &Session) -> Result<Page> {
+    let (params, topic) = (&session.params, session.params.resource("topic"));
+    let (offset, id) = (params.number("offset")?, params.text("id"));
+    let results = match offset {
+        Some(offset) => search::by_offset(session, &topic, offset, 1).await?,
+        None if id.is_empty() => return Err(bad_request("a message id or an offset is required")),
+        None => search::by_id(session, &topic, id).await?,
+    };
+    let message =
+        results.messages.iter().find(|found| offset.is_none_or(|offset| found.record.offset == offset));
+    if let (None, Some(offset)) = (message, offset) {
+        return Err(Error::new(ErrorCode::NotFound, format!("the queue has no message at offset {offset}")));
+    }
+    let (id, broker_group) =
+        message.map_or((id, ""), |found| (&found.record.message_id, &found.broker_group));
+    let delivery = match id {
+        "" => empty("Cannot be explained", "The message has no id."),
+        id => explanations(session, &topic, broker_group, id).await,
+    };
+    let body = html! {
+        (warnings(&results.gaps))
+        @if let Some(message) = message {
+            (card("", details(&topic, message)))
+        } @else {
+            (card("", empty("Not in a queue of this topic", "It may be delayed, in a transaction, or deleted.")))
+        }
+        (card("Delivery", delivery))
+        @if let Some(message) = message {
+            (card("Body", body(&message.record.body)))
+            (card("Properties", properties(message)))
+        }
+    };
+    Ok(Page::live(if id.is_empty() { "Message".to_owned() } else { format!("Message {id}") }, body))
+}
+
+fn details(topic: &Resource, message: &Located) -> Markup {
+    let record = &message.record;
+    html! {
+        dl.facts {
+            div { dt { "Topic" } dd { (topic_link(topic)) } }
+            div { dt { "Stored (UTC)" } dd { (time(record.store_time)) } }
+            div { dt { "Broker group" } dd { (message.broker_group) } }
+            div { dt { "Queue and offset" } dd { (message.queue) " / " (count(record.offset)) } }
+            div { dt { "Keys" } dd { (or_none(message.property(name::KEYS))) } }
+            div { dt { "Tag" } dd { (or_none(message.property(name::TAGS))) } }
+            div { dt { "Message group" } dd { (or_none(message.property(name::SHARDING_KEY))) } }
+            div { dt { "Body size" } dd { (count(record.body.len() as u64)) " bytes" } }
+        }
+    }
+}
+
+/// Shows the start of a body: as text if it is UTF-8 without control characters, otherwise in hexadecimal.
+fn body(bytes: &[u8]) -> Markup {
+    let is_printable = |text: &&str| !text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
+    let (shown, text, format) = match std::str::from_utf8(bytes).ok().filter(is_printable) {
+        Some(text) => {
+            let shown = text.floor_char_boundary(TEXT_BYTES_MAX);
+            (shown, text[..shown].to_owned(), "")
+        }
+        None => {
+            let shown = bytes.len().min(BINARY_BYTES_MAX);
+            let line = |line: &[u8]| Vec::from_iter(line.iter().map(|byte| format!("{byte:02x}"))).join(" ");
+            (
+                shown,
+                Vec::from_iter(bytes[..shown].chunks(32).map(line)).join("\n"),
+                "Binary, in hexadecimal. ",
+            )
+        }
+    };
+    html! {
+        // A browser drops the first line break in `pre`.
+        pre #body tabindex="0" { "\n" (text) }
+        @if shown < bytes.len() || !format.is_empty() {
+            p.pager { (format) @if shown < bytes.len() { "The first " (count(shown as u64)) " bytes are shown." } }
+        }
+    }
+}
+
+fn properties(message: &Located) -> Markup {
+    let rows = html! {
+        @for (name, value) in BTreeMap::from_iter(&message.record.properties) {
+            tr { th.id.wrap scope="row" { (name) } td.id.wrap { (value) } }
+        }
+    };
+    table(&["Name", "Value"], rows)
+}
+
+/// Explains the message for the consumer group that the request names, or else for those of its topic.
+async fn explanations(session: &Session, topic: &Resource, broker_group: &str, id: &str) -> Markup {
+    let params = &session.params;
+    let request = |group: &str| ExplainMessageRequest {
+        namespace: topic.namespace.clone(),
+        topic: topic.name.clone(),
+        consumer_group: group.to_owned(),
+        by: Some(By::MessageId(id.to_owned())),
+        ..ExplainMessageRequest::default()
+    };
+    let groups: Vec<_> = match params.text("group") {
+        "" => {
+            let progress = consumers_of(session, topic).await.and_then(Result::ok);
+            let names = progress.into_iter().flat_map(|progress| progress.groups.into_keys());
+            names.map(|(_, name)| name).filter(|name| session.permits(&request(name))).collect()
+        }
+        named => vec![named.to_owned()],
+    };
+    let requests: Vec<_> = groups.iter().take(GROUPS_MAX).map(|group| request(group)).collect();
+    let rows =
+        join_all(Vec::from_iter(requests.iter().map(|request| explain(session, broker_group, request))))
+            .await;
+    html! {
+        @if rows.is_empty() {
+            (empty("No consumer group to show", "Name one to see where the message stands for it."))
+        } @else {
+            (table(&["Consumer group", "State", "Explanation"], html! { @for row in &rows { (row) } }))
+        }
+        @if groups.len() > GROUPS_MAX { p.pager { "The first " (GROUPS_MAX) " of " (groups.len()) " consumer groups" } }
+        form.inline action="/message" {
+            @for name in ["namespace", "topic", "id", "broker_group", "queue", "offset"] {
+                input type="hidden" name=(name) value=(params.text(name));
+            }
+            (text_field(params, "group", "Explain for consumer group", ""))
+            button { "Explain" }
+        }
+    }
+}
+
+async fn explain(session: &Session, broker_group: &str, request: &ExplainMessageRequest) -> Markup {
+    let group = group_link(&resource(&request.namespace, &request.consumer_group));
+    let row = |state: Markup, text: &str| html! { tr { th scope="row" { (group) } td { (state) } td.wrap { (text) } } };
+    let gathered = match session.gather(broker_group, request).await {
+        Ok(gathered) => gathered,
+        Err(error) => return row(badge("bad", "Error"), &error.message),
+    };
+    let responses = || gathered.found.iter().map(|(_, response)| response);
+    let missing = match responses().any(|response| response.purged) {
+        true => "No stored message has this id. Retention has deleted older messages of the topic.",
+        false => "No stored message has this id.",
+    };
+    html! {
+        @for explanation in responses().flat_map(|response| &response.messages) {
+            (row(state(explanation), &explanation.reason))
+        }
+        @for gap in &gathered.gaps { (row(badge("warn", "Unknown"), gap)) }
+        @if gathered.gaps.is_empty() && responses().all(|response| response.messages.is_empty()) {
+            (row(badge("plain", "Not found"), missing))
+        }
+    }
+}
+
+fn state(explanation: &Explanation) -> Markup {
+    let tone = match explanation.state() {
+        State::AcknowledgedOrSkipped => "good",
+        State::DeadLettered | State::TransactionExpired => "bad",
+        State::NoConsumer | State::ConsumptionDisabled | State::Blocked | State::WaitingForRetry => "warn",
+        _ => "plain",
+    };
+    badge(tone, &explanation.state().as_str_name().to_lowercase().replace('_', " "))
+}

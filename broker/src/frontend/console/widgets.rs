@@ -1,0 +1,174 @@
+//! The parts that several pages have, and the formats of numbers and times.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use maud::{Markup, Render, html};
+use mq_protocol::names::resource_key;
+
+use super::params::{Params, group_url, topic_url, url};
+use crate::model::{Resource, Result};
+
+const ROWS_PER_PAGE: usize = 50;
+/// Stands for a missing value.
+pub(super) const NONE: &str = "\u{2013}";
+
+/// Formats a number with thousands separators.
+pub(super) fn count(number: u64) -> String {
+    match number / 1_000 {
+        0 => number.to_string(),
+        thousands => format!("{},{:03}", count(thousands), number % 1_000),
+    }
+}
+
+pub(super) fn duration(ms: Option<u64>) -> String {
+    match ms.map(|ms| ms / 1_000) {
+        None => NONE.to_owned(),
+        Some(0) => "< 1 s".to_owned(),
+        Some(s @ ..60) => format!("{s} s"),
+        Some(s @ ..3_600) => format!("{} min {} s", s / 60, s % 60),
+        Some(s @ ..86_400) => format!("{} h {} min", s / 3_600, s / 60 % 60),
+        Some(s) => format!("{} d {} h", s / 86_400, s / 3_600 % 24),
+    }
+}
+
+/// Formats Unix milliseconds in UTC. 0 stands for no time.
+pub(super) fn time(ms: u64) -> Markup {
+    const YEAR_10000: u64 = 253_402_300_800_000;
+    if !(1..YEAR_10000).contains(&ms) {
+        return html! { (NONE) };
+    }
+    let text = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
+    html! { time datetime=(text) title=(text) { (text[..19].replace('T', " ")) } }
+}
+
+pub(super) fn or_none(text: &str) -> &str {
+    if text.is_empty() { NONE } else { text }
+}
+
+pub(super) fn label(name: &Resource) -> String {
+    resource_key(&name.namespace, &name.name)
+}
+
+pub(super) fn topic_link(topic: &Resource) -> Markup {
+    html! { a href=(topic_url("/topic", topic, &[])) { (label(topic)) } }
+}
+
+pub(super) fn group_link(group: &Resource) -> Markup {
+    html! { a href=(group_url("/consumer", group, &[])) { (label(group)) } }
+}
+
+/// `tone` is `good`, `warn`, `bad` or `plain`.
+pub(super) fn badge(tone: &str, text: &str) -> Markup {
+    html! { span class={ "badge " (tone) } { (text) } }
+}
+
+pub(super) fn warnings(texts: &[String]) -> Markup {
+    html! { div.notices { @for text in texts { p.notice.warn { (text) } } } }
+}
+
+/// Shows key figures, each with its name.
+pub(super) fn tiles(figures: &[(&str, String)]) -> Markup {
+    html! { dl.tiles { @for (name, value) in figures { div { dt { (name) } dd { (value) } } } } }
+}
+
+pub(super) fn card(title: &str, content: Markup) -> Markup {
+    html! { section.card { @if !title.is_empty() { h2 { (title) } } (content) } }
+}
+
+pub(super) fn empty(title: &str, hint: &str) -> Markup {
+    html! { div.empty { strong { (title) } p { (hint) } } }
+}
+
+/// Renders a table around its `tbody` elements. A heading that starts with `#` belongs to a column of numbers.
+pub(super) fn grouped_table(headings: &[&str], bodies: Markup) -> Markup {
+    html! {
+        div.scroll {
+            table {
+                thead { tr { @for heading in headings {
+                    th.number[heading.starts_with('#')] scope="col" { (heading.trim_start_matches('#')) }
+                } } }
+                (bodies)
+            }
+        }
+    }
+}
+
+pub(super) fn table(headings: &[&str], rows: Markup) -> Markup {
+    grouped_table(headings, html! { tbody { (rows) } })
+}
+
+/// Returns the rows of the page that the request asks for, and links to its neighbours. `keep` are the fields that
+/// select the rows.
+pub(super) fn paginate<'a, T>(params: &Params, keep: &[&str], rows: &'a [T]) -> Result<(&'a [T], Markup)> {
+    let pages = rows.len().div_ceil(ROWS_PER_PAGE).max(1);
+    let page = params.number("page")?.unwrap_or(1_usize).clamp(1, pages);
+    let (first, end) = ((page - 1) * ROWS_PER_PAGE, rows.len().min(page * ROWS_PER_PAGE));
+    let link = |page: usize| {
+        let page = page.to_string();
+        let fields = keep.iter().map(|name| (*name, params.text(name))).chain([("page", page.as_str())]);
+        url("", &Vec::from_iter(fields))
+    };
+    let links = html! {
+        @if pages > 1 {
+            nav.pager aria-label="Pages" {
+                span { (first + 1) " to " (end) " of " (count(rows.len() as u64)) }
+                @if page > 1 { a.button href=(link(page - 1)) { "Previous" } }
+                @if page < pages { a.button href=(link(page + 1)) { "Next" } }
+            }
+        }
+    };
+    Ok((&rows[first..end], links))
+}
+
+/// Returns whether the request's filter, if any, is a part of `name`.
+pub(super) fn passes_filter(params: &Params, name: &str) -> bool {
+    name.to_lowercase().contains(&params.text("filter").to_lowercase())
+}
+
+pub(super) fn filter_form(params: &Params, what: &str) -> Markup {
+    html! {
+        form.filter role="search" {
+            input type="search" name="filter" value=(params.text("filter")) placeholder={ "Filter " (what) }
+                aria-label={ "Filter " (what) } aria-keyshortcuts="/";
+        }
+    }
+}
+
+/// Renders a labelled control.
+pub(super) fn field(label: &str, hint: &str, control: impl Render) -> Markup {
+    html! { label.field { span { (label) @if !hint.is_empty() { " " small { (hint) } } } (control) } }
+}
+
+/// Renders a labelled text input that keeps what the request had in it.
+pub(super) fn text_field(params: &Params, name: &str, label: &str, hint: &str) -> Markup {
+    field(
+        label,
+        hint,
+        html! { input name=(name) value=(params.raw(name)) autocomplete="off" spellcheck="false"; },
+    )
+}
+
+/// Renders a form that opens a topic or consumer group, for a user who may not list them.
+pub(super) fn open_by_name(params: &Params, action: &str, (name, label): (&str, &str)) -> Markup {
+    let form = html! {
+        form.inline action=(action) {
+            (field(label, "", html! { input name=(name) required spellcheck="false"; }))
+            (text_field(params, "namespace", "Namespace", "optional"))
+            button.primary { "Open" }
+        }
+    };
+    card("Open by name", form)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_numbers_and_times() {
+        assert_eq!([0, 999, 1_000, 12_034_005].map(count), ["0", "999", "1,000", "12,034,005"]);
+        assert_eq!([Some(999), Some(61_000), None].map(duration), ["< 1 s", "1 min 1 s", NONE]);
+        assert!(time(1_700_000_000_123).into_string().ends_with(">2023-11-14 22:13:20</time>"));
+        assert_eq!(time(u64::MAX).into_string(), NONE);
+    }
+}
