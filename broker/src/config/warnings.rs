@@ -39,6 +39,7 @@ impl Config {
         let own_ports = self.remoting.port.iter().filter(|port| !self.is_api_port(port));
         listeners.extend(own_ports.map(|port| ("remoting.port.listen", &*port.listen)));
         listeners.push(("metrics_listen", &self.metrics_listen));
+        listeners.extend(self.console.enabled.then_some(("admin_listen", &*self.admin_listen)));
         let (raft_listen, tls, node_tls) = (&*self.raft_listen, self.tls.mode, self.node_tls.mode);
         let auth_required = self.auth.mode == mq_auth::AuthMode::Required;
         Exposure { listeners, raft_listen, auth_required, tls, node_tls }.warnings()
