@@ -1,6 +1,7 @@
 //! Settings of `mqbroker`. [`Config::validate`] checks them before anything is opened.
 
 pub(crate) mod changes;
+mod console;
 mod consume;
 mod convert;
 pub mod offline;
@@ -15,6 +16,7 @@ pub use mq_raft::{GroupSection, MemberSection, TimerProfile, TimersSection};
 pub use mq_runtime::telemetry::LoggingSection;
 use serde::{Deserialize, Serialize};
 
+pub use self::console::ConsoleSection;
 pub use self::consume::ConsumeSection;
 pub use self::remoting::{PortSection, RemotingSection};
 
@@ -43,7 +45,7 @@ pub struct Config {
     pub raft_listen: String,
     /// Listen address for the HTTP endpoint `/metrics`. Default 0.0.0.0:5557.
     pub metrics_listen: String,
-    /// Listen address for the HTTP probes `/livez` and `/readyz`. Default 0.0.0.0:8082.
+    /// Listen address for the web console and the HTTP probes `/livez` and `/readyz`. Default 0.0.0.0:8082.
     pub admin_listen: String,
     /// Create unknown topics on first use (route query, send or receive). Default false.
     pub auto_create_topics: bool,
@@ -73,6 +75,8 @@ pub struct Config {
     pub tls: TlsSection,
     /// Authentication and authorization.
     pub auth: AuthSection,
+    /// The web console.
+    pub console: ConsoleSection,
     /// Mutual TLS between nodes.
     pub node_tls: NodeTlsSection,
     /// Automatic renewal of invisible durations.
@@ -361,6 +365,7 @@ impl Default for Config {
             retention: RetentionSection::default(),
             tls: TlsSection::default(),
             auth: AuthSection::default(),
+            console: ConsoleSection::default(),
             node_tls: NodeTlsSection::default(),
             consume: ConsumeSection::default(),
             remoting: RemotingSection::default(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use mq_broker::config::offline::{self, NameServerArg};
 use mq_broker::dump::Messages;
-use mq_broker::{Broker, Config, Deps, StartError, recovery};
+use mq_broker::{Broker, Config, Console, Deps, StartError, recovery};
 use mq_node::listener::Bound;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_node::{monitoring, settings};
@@ -190,6 +190,8 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
             async move { check.ok_or("broker groups are starting")?.run().await }
         }
     }));
+    let console = Console::default();
+    let probes = probes.merge(console.routes(&config.console));
     monitoring::serve(&lifecycle.tasks, admin_port, probes, Arc::clone(&security));
     let start = Broker::start_with(config.clone(), Deps::system(), lifecycle.shutdown.clone(), |tls| {
         security.get_or_init(|| tls.clients().clone());
@@ -200,6 +202,7 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
     }
     let _ = check.set(Box::new(broker.readiness()));
     let _ = restart.set(broker.restart_check());
+    console.attach(broker.admin());
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));
     let routes = broker.guard().metrics_routes(metrics, config.tls.mode);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
+use mq_protocol::cluster::client_admin_client::ClientAdminClient;
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::cluster::placement_admin_client::PlacementAdminClient;
 use mq_protocol::cluster::settings_admin_client::SettingsAdminClient;
@@ -41,6 +42,7 @@ macro_rules! responses {
 
 responses!(ListTopicsResponse, ListSubscriptionGroupsResponse, MarkDigestResponse, ReadDigestResponse);
 responses!(ReadQueueResponse, QueueOffsetsResponse, DeleteExpiredCommitLogResponse, FindMessagesResponse);
+responses!(ListAllClientsResponse);
 responses!(ListClientsResponse, ListGivenUpResponse, GetBacklogResponse, ResetOffsetResponse);
 
 responses!(UpdateSettingsResponse);
@@ -57,6 +59,11 @@ macro_rules! operations {
             }
         }
     )+};
+}
+
+operations! {
+    ClientAdminClient:
+    list_all_clients(ListAllClientsRequest) -> ListAllClientsResponse;
 }
 
 operations! {
@@ -79,6 +86,7 @@ operations! {
     read_queue(ReadQueueRequest) -> ReadQueueResponse;
     queue_offsets(QueueOffsetsRequest) -> QueueOffsetsResponse;
     find_messages(FindMessagesRequest) -> FindMessagesResponse;
+    list_clients(ListClientsRequest) -> ListClientsResponse;
     reset_offset(ResetOffsetRequest) -> ResetOffsetResponse;
     confirm_deliveries(ConfirmDeliveriesRequest) -> AdminResult;
 }

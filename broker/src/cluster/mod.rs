@@ -7,6 +7,7 @@ pub(crate) mod convert;
 pub mod forward;
 pub(crate) mod leader_watch;
 mod legacy;
+pub(crate) mod member_status;
 mod message_admin;
 pub(crate) mod operations;
 pub(crate) mod other_brokers;

@@ -1,6 +1,8 @@
 //! Network protocols. A front end decodes a request, calls the service and encodes the result.
 
 mod admin;
+mod client_admin;
+pub(crate) mod console;
 mod context;
 mod fields;
 mod forwarded;
@@ -16,6 +18,7 @@ use mq_auth::grpc::GuardedRoutes;
 use mq_node::listener::{Bound, Limits, Listener};
 use mq_node::tls::Security;
 use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
+use mq_protocol::cluster::client_admin_server::ClientAdminServer;
 use mq_protocol::cluster::message_admin_server::MessageAdminServer;
 use mq_protocol::cluster::placement_admin_server::PlacementAdminServer;
 use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
@@ -60,6 +63,7 @@ pub(crate) fn routes(
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())
         .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending, remoting })))
+        .add_service(limited!(ClientAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(MessageAdminServer::new(AdminFrontend(Arc::clone(admin)))))

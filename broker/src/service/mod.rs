@@ -37,7 +37,7 @@ use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 
 pub use self::admin::AdminService;
-pub(crate) use self::admin::{QueueProgress, Selection, Storage, TopicProgress, TopicSettings};
+pub(crate) use self::admin::{MemberReport, QueueProgress, Selection, Storage, TopicProgress, TopicSettings};
 use self::clients::Clients;
 use self::clients::producers::Producers;
 use self::delivery_tracker::DeliveryTracker;

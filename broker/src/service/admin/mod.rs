@@ -5,6 +5,7 @@
 
 mod backlog;
 mod clients;
+mod cluster_wide;
 mod copies;
 mod groups;
 mod lookup;
@@ -12,6 +13,7 @@ mod maintenance;
 mod messages;
 mod progress;
 mod queues;
+mod raft_groups;
 mod settings;
 mod storage;
 mod topics;
@@ -26,6 +28,7 @@ use mq_store::Term;
 
 pub(crate) use self::copies::TopicSettings;
 pub(crate) use self::progress::{QueueProgress, Selection, TopicProgress};
+pub(crate) use self::raft_groups::MemberReport;
 pub(crate) use self::storage::Storage;
 use super::routing::Target;
 use super::{BrokerService, traced};
