@@ -21,6 +21,11 @@ const APP_SECRET: &str = "the-secret-of-the-app";
 /// Longer than a backup takes, so that deliveries and delays are still pending in it.
 const PENDING: Duration = Duration::from_secs(12);
 
+/// Returns a builder of a cluster on which deliveries may expire quickly, as [`populate`] needs.
+fn source_builder() -> ClusterBuilder {
+    Cluster::builder().set("limits.invisible_ms_min", "1000")
+}
+
 /// Stores one of everything, for [`assert_populated`].
 fn populate(cluster: &Cluster) {
     for command in [
@@ -130,7 +135,7 @@ fn start_restored(cluster: &Cluster, name_server: &str, broker: &str, groups: us
 
 #[test]
 fn backup_under_load_restores_into_a_new_cluster_beside_the_source() {
-    let source = Cluster::builder().three_groups().secure().start();
+    let source = source_builder().three_groups().secure().start();
     source.admin("topic create --topic orders --queues 2").run();
     source.admin("group create --group live").run();
     let load = Load::start(&source, "orders", "live", 0, 100);
@@ -194,7 +199,7 @@ fn queue_digests(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[test]
-fn pair_with_a_purged_log_is_backed_up_and_abandoned_copies_are_released() {
+fn pair_with_a_purged_log_is_backed_up_and_abandoned_copies_free_their_pins() {
     let source = (Cluster::builder().pair())
         .set("log.segment_size", "1048576")
         .set("log.frame_limit", "262144")

@@ -105,7 +105,7 @@ fn create(
     group: &BackupGroup,
 ) -> Result<(Arc<GroupFiles>, CommitLog), StoreError> {
     let files = Arc::new(GroupFiles::open(Arc::clone(fs), dir)?);
-    let meta = GroupMeta {
+    let mut meta = GroupMeta {
         cluster: group.cluster.clone(),
         group: group.name.clone(),
         group_uuid: group.group_uuid.clone(),
@@ -115,8 +115,10 @@ fn create(
         joined: true,
         ..GroupMeta::default()
     };
+    let config = CommitLogConfig::for_group(&meta);
+    meta.chain_start = config.chain_start;
     files.save_meta(&meta)?;
-    let (log, _) = CommitLog::open(Arc::clone(&files), CommitLogConfig::for_group(&meta), None)?;
+    let (log, _) = CommitLog::open(Arc::clone(&files), config, None)?;
     durably(|done| {
         log.save_vote(vote::no_vote(0), done);
         Ok(())

@@ -9,7 +9,7 @@ use mq_protocol::backup::{self, FileDigest, MANIFEST};
 use mq_protocol::cluster::BackupGroup;
 use mq_tests::{Cluster, CommandExt, command, repository};
 
-use super::{assert_populated, new_cluster, populate, restore, server, start_restored};
+use super::{assert_populated, new_cluster, populate, restore, server, source_builder, start_restored};
 
 const GROUP_FILE: &str = "group-broker-a.snapshot";
 
@@ -98,7 +98,7 @@ fn released_backup_restores_and_damaged_ones_are_rejected() {
 #[ignore = "writes a fixture; see tests/README.md"]
 fn generate_backup_fixture() {
     let archive = std::env::var_os("FIXTURE_FILE").expect("FIXTURE_FILE must name the archive to write");
-    let cluster = Cluster::start();
+    let cluster = source_builder().start();
     populate(&cluster);
     let dir = cluster.scratch("backup");
     cluster.admin("backup --to").arg(&dir).run();
