@@ -186,7 +186,9 @@ impl Writer {
             return segment.file.sync_data();
         }
         self.sync(&segment)?;
-        self.record_throughput(bytes, started.elapsed());
+        let time = started.elapsed();
+        self.record_throughput(bytes, time);
+        self.shared.sync_times.lock().record(time);
         self.ahead.check()?;
         self.marker.advance(EntryEnd { id: last, end })?;
         self.complete_batch();

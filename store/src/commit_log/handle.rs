@@ -9,6 +9,7 @@ use parking_lot::{Condvar, Mutex};
 use super::WRITE_BATCH_MAX;
 use super::entry::{AppendEntry, CommitLogConfig, Covered, FlushCallback, PlacedEntry, RecoveryReport};
 use super::recover::{Recovered, recover};
+use super::sync_times::SyncTimes;
 use super::tail::{Tail, Work};
 use super::watermark::{FlushedWatermark, Watermark};
 use crate::error::Result;
@@ -27,6 +28,7 @@ pub(crate) struct Shared {
     /// Signaled when a job is queued or the log is stopping.
     pub(crate) work: Condvar,
     pub(crate) watermark: Arc<Watermark>,
+    pub(crate) sync_times: Mutex<SyncTimes>,
     /// Where the oldest segment begins.
     pub(super) physical_start: std::sync::atomic::AtomicU64,
     /// Serializes segment deletion.
@@ -113,6 +115,7 @@ impl CommitLog {
             tail: Mutex::new(tail),
             work: Condvar::new(),
             watermark: Arc::new(Watermark::new(flushed)),
+            sync_times: Mutex::default(),
             physical_start: std::sync::atomic::AtomicU64::new(physical_start),
             deletion_lock: Mutex::new(()),
             corruption_lock: Mutex::new(()),
@@ -299,6 +302,12 @@ impl CommitLog {
     #[must_use]
     pub fn unflushed_bytes(&self) -> u64 {
         self.shared().tail.lock().unflushed_bytes
+    }
+
+    /// Returns how long the batches since the log was opened took to write and sync.
+    #[must_use]
+    pub fn sync_times(&self) -> SyncTimes {
+        *self.shared().sync_times.lock()
     }
 
     /// Returns the number of entry offsets in memory: all for the active segment, a sample for the others.

@@ -29,6 +29,7 @@ mod retention;
 mod ring;
 mod scan;
 pub(crate) mod sealed;
+mod sync_times;
 pub(crate) mod tail;
 mod visit;
 pub(crate) mod watermark;
@@ -47,6 +48,7 @@ pub use outline::{FrameTimes, SegmentOutline};
 pub use read::ReadHint;
 pub(crate) use recover::inspect;
 pub(crate) use scan::next_frame;
+pub use sync_times::SyncTimes;
 pub use watermark::FlushedWatermark;
 
 /// Maximum write batch size. Recovery scans this far past a torn frame.
