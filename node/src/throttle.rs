@@ -10,16 +10,40 @@ const SUBJECTS_MAX: usize = 32;
 
 /// Admits one event per subject and interval, for a limited number of subjects.
 #[derive(Debug, Default)]
-pub(crate) struct Throttle(Mutex<HashMap<String, Instant>>);
+pub struct Throttle(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    admitted: HashMap<String, Instant>,
+    suppressed: u64,
+}
 
 impl Throttle {
     pub(crate) fn admit(&self, subject: &str) -> bool {
-        let mut admitted = self.0.lock();
+        self.admit_counting(subject).is_some()
+    }
+
+    /// Returns the number of events of any subject suppressed since the last admitted one, or `None` to suppress this one.
+    pub fn admit_counting(&self, subject: &str) -> Option<u64> {
+        let State { admitted, suppressed } = &mut *self.0.lock();
         admitted.retain(|_, at| at.elapsed() < INTERVAL);
-        let admit = admitted.len() < SUBJECTS_MAX && !admitted.contains_key(subject);
-        if admit {
-            admitted.insert(subject.to_owned(), Instant::now());
+        if admitted.len() >= SUBJECTS_MAX || admitted.contains_key(subject) {
+            *suppressed += 1;
+            return None;
         }
-        admit
+        admitted.insert(subject.to_owned(), Instant::now());
+        Some(std::mem::take(suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeats_are_counted_in_the_next_admitted_event() {
+        let throttle = Throttle::default();
+        let admitted = ["a", "a", "a", "b", "c"].map(|subject| throttle.admit_counting(subject));
+        assert_eq!(admitted, [Some(0), None, None, Some(2), Some(0)]);
     }
 }

@@ -1,8 +1,10 @@
 //! The heartbeat, which names a client and all its producer and consumer groups.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
+use mq_node::Throttle;
 use mq_protocol::cluster::consumer_registration::Style;
 use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
 use mq_protocol::names;
@@ -27,6 +29,9 @@ const CONCURRENT_GROUPS: usize = 16;
 /// A new push consumer sends a heartbeat to every broker and then rebalances. If it rebalances sooner, Java drops the
 /// heartbeat with its next subscription version. Shorter than the delay with which the leader repeats a notice.
 const STARTING: Duration = Duration::from_millis(900);
+
+/// Limits the warnings about failed registrations, by client.
+static FAILURES: LazyLock<Throttle> = LazyLock::new(Throttle::default);
 
 fn decode(request: &Frame) -> Result<Heartbeat> {
     let mut heartbeat: Heartbeat = parse(request)?;
@@ -142,6 +147,14 @@ pub(super) async fn execute(call: &Call, Leader { group: broker, term }: Leader<
         Failure::Broker(error) => &error.message,
     };
     let remark = format!("{} of {count} consumer groups failed; {}: {error}", failures.len(), quote(group));
-    tracing::warn!(group = broker.name, client_id, error = remark, "failed to register a consumer");
+    if let Some(suppressed) = FAILURES.admit_counting(client_id) {
+        tracing::warn!(
+            group = broker.name,
+            client_id,
+            error = remark,
+            suppressed,
+            "failed to register a consumer"
+        );
+    }
     if failures.len() == count { Err(failure.clone()) } else { Ok(Frame { remark, ..response() }) }
 }
