@@ -26,6 +26,7 @@ pub struct NameMetrics {
     term: Gauge,
     has_quorum: Gauge,
     unreachable_peers: Gauge,
+    voters: Gauge,
     feature_level: Gauge,
     max_feature_level: Gauge,
     leads: Gauge,
@@ -65,6 +66,7 @@ impl NameMetrics {
             "Name servers that this node cannot reach",
             &self.unreachable_peers,
         );
+        add("raftmq_name_voters", "Voting members of the name server group", &self.voters);
         add("raftmq_name_term", "Highest Raft term seen", &self.term);
         add("raftmq_name_leads", "1 while this node is the name servers' leader", &self.leads);
         add("raftmq_name_applied_index", "Last applied log index", &self.applied);
@@ -97,6 +99,7 @@ impl NameMetrics {
         let has_quorum = status.quorum == mq_raft::Quorum::Reached;
         self.has_quorum.set(has_quorum.into());
         self.unreachable_peers.set(to_i64(status.unreachable.len() as u64));
+        self.voters.set(to_i64(status.members.iter().filter(|member| member.voter).count() as u64));
         self.leads.set(i64::from(status.leader_ready && has_quorum));
         self.applied.set(to_i64(status.applied.map_or(0, |index| index.0)));
         self.committed.set(to_i64(status.committed.map_or(0, |index| index.0)));

@@ -7,8 +7,9 @@ mod abandoned;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
-use mq_protocol::cluster::{ItemRef, RecallCommand, RecallResult, TimeCommand};
+use bytes::Bytes;
+use futures::future::{TryFutureExt as _, join_all};
+use mq_protocol::cluster::{ItemRef, RecallCommand, RecallResult, TimeCommand, item_result::Code};
 use mq_protocol::command;
 use mq_protocol::message::MessagePointer;
 use mq_protocol::message::pointer::Source;
@@ -19,7 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::abandoned::AbandonedScan;
 use crate::group::consume::read;
-use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, encode_command, internal, wait_until_leader};
+use crate::group::events::Event;
+use crate::group::{
+    BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command, internal, wait_until_leader,
+};
 use crate::model::BrokerError;
 use crate::state::Topic;
 use crate::state::pointers::PointerTarget;
@@ -93,16 +97,37 @@ async fn release_due(group: &BrokerGroup, term: Term) -> Result<Option<Duration>
         let deadline = Instant::now() + COMMIT_TIMEOUT;
         let mut frames = Vec::with_capacity(FRAMES_IN_FLIGHT);
         let mut pointers = entries.iter().map(pointer).collect::<Result<Vec<_>, _>>()?.into_iter().peekable();
+        let mut unproposed = &entries[..];
         while pointers.peek().is_some() && frames.len() < FRAMES_IN_FLIGHT {
             let (mut items, mut bytes) = (vec![encode_command(command::TIME, &TimeCommand { due_time })], 0);
             while let Some(item) = pointers.next_if(|_| bytes < POINTER_BYTES_PER_FRAME) {
                 bytes += item.len();
                 items.push(item);
             }
-            frames.push(group.raft.propose(term, items, deadline));
+            let (carried, rest) = unproposed.split_at(items.len() - 1);
+            unproposed = rest;
+            let proposing = group.raft.propose(term, items, deadline);
+            frames.push(proposing.map_ok(move |proposed| record_released(group, carried, &proposed.results)));
         }
         // Wait for every frame, even if one fails. The next scan finds the messages of a failed frame.
-        join_all(frames).await.into_iter().try_for_each(|result| result.map(drop))?;
+        join_all(frames).await.into_iter().collect::<Result<(), _>>()?;
+    }
+}
+
+/// Records the entries whose pointers apply accepted. The first result is that of the `time` command.
+fn record_released(group: &BrokerGroup, entries: &[Entry], results: &[Bytes]) {
+    for (entry, result) in entries.iter().zip(results.iter().skip(1)) {
+        let accepted = decode_result(Some(result)).is_ok_and(|result| result.code() == Code::Ok);
+        let Some(target) = PointerTarget::decode(&entry.value).filter(|_| accepted) else { continue };
+        let topic = target.queue.topic_id;
+        match SentBack::from_entry(entry) {
+            None => group.events.record(Event::Released { topic }),
+            Some(SentBack { overlay, .. }) => {
+                if let Some(topic) = group.open().ok().and_then(|open| open.view.topic_by_id(topic)) {
+                    group.record_if_dead_letter(&topic, overlay);
+                }
+            }
+        }
     }
 }
 

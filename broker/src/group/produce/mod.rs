@@ -12,12 +12,14 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use mq_protocol::cluster::MessageResult;
+use mq_protocol::message::Release;
 use mq_protocol::message::properties::name;
 use mq_protocol::placement::queue_of_message_group;
 use mq_store::Term;
 use tokio::sync::SemaphorePermit;
 
 pub(crate) use self::encode::{encode_record, format_error};
+use crate::group::events::Event;
 use crate::group::{BrokerGroup, decode_result, internal};
 use crate::model::{BrokerError, Error, Message, ProducerSequence, property};
 use crate::state::{PRODUCER_WINDOW, Topic};
@@ -98,8 +100,8 @@ impl BrokerGroup {
         let queues: Vec<u32> =
             request.messages.iter().map(|message| self.queue_for(topic, message)).collect();
         let mut items = Vec::with_capacity(request.messages.len());
-        for (((index, message), queue), release) in (0..).zip(request.messages).zip(&queues).zip(releases) {
-            items.push(encode::item(request, index, message, *queue, release, scope)?);
+        for (((index, message), queue), release) in (0..).zip(request.messages).zip(&queues).zip(&releases) {
+            items.push(encode::item(request, index, message, *queue, *release, scope)?);
         }
         #[cfg(feature = "seeded-bugs")]
         let proposed = match seeded_bugs::propose(self, request, items, &queues).await? {
@@ -120,7 +122,21 @@ impl BrokerGroup {
                 None => result.message.ok_or_else(|| internal("apply returned no message result")),
             }
         };
-        Ok(proposed.results.iter().map(result).collect())
+        let results: Vec<_> = proposed.results.iter().map(result).collect();
+        for ((message, release), result) in request.messages.iter().zip(releases).zip(&results) {
+            if result.as_ref().is_ok_and(|stored| !stored.repeat) {
+                self.record_stored(topic, message, release, now);
+            }
+        }
+        Ok(results)
+    }
+
+    fn record_stored(&self, topic: &Topic, message: &Message, release: Release, now: u64) {
+        if let Release::Due(due) = release {
+            let delay_s = due.saturating_sub(now).div_ceil(1_000);
+            self.events.record(Event::Delayed { topic: topic.id, delay_s });
+        }
+        self.record_if_dead_letter(topic, &message.properties);
     }
 
     /// Reserves in-flight bytes for the messages, or fails with `Busy`.

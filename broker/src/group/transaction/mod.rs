@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use self::backoff::CheckBackoff;
 use crate::group::consume::read;
 use crate::group::delay::{sleep, time_until};
+use crate::group::events::Event;
 use crate::group::{
     BrokerGroup, COMMIT_TIMEOUT, TopicCheck, blocking, decode_result, encode_command, internal,
     wait_until_leader,
@@ -96,13 +97,17 @@ impl BrokerGroup {
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         let id = ItemId { index: message.index, item: message.item };
+        let half = self.half(id).await?.filter(|half| half.target.queue.topic_id == topic.id);
         let resolution = match end {
             End::Commit => {
-                if let Some(half) = self.half(id).await?.filter(|half| half.target.queue.topic_id == topic.id)
-                {
+                if let Some(half) = half {
                     let item = pointer(&half, id)?;
                     let proposed = self.raft.propose(term, vec![item], deadline).await?;
                     let result = decode_result(proposed.results.first())?;
+                    if result.code() == Code::Ok {
+                        let age_ms = result.lease_time.saturating_sub(half.stored_at);
+                        self.events.record(Event::Committed { topic: topic.id, age_ms });
+                    }
                     // If another decision won the race, the query below returns it.
                     if result.code() != Code::SourceGone {
                         return BrokerError::from_result(&result, &topic.name).map_or(Ok(()), Err);
@@ -128,6 +133,10 @@ impl BrokerGroup {
             End::Rollback => Outcome::RolledBack,
         };
         match u8::try_from(outcome).ok().and_then(|outcome| Outcome::try_from(outcome).ok()) {
+            Some(Outcome::RolledBack) if end == End::Rollback && half.is_some() => {
+                self.events.record(Event::RolledBack { topic: topic.id });
+                Ok(())
+            }
             Some(outcome) if outcome == requested => Ok(()),
             Some(Outcome::Committed) => already_ended("it is already committed"),
             Some(Outcome::RolledBack) => already_ended("it is already rolled back"),

@@ -42,7 +42,7 @@ impl AdminService {
         term: Term,
         deadline: Instant,
     ) -> Result<AdminResult> {
-        let name = resource(&request.namespace, &request.name);
+        let (name, started) = (resource(&request.namespace, &request.name), Instant::now());
         validate::group(&name)?;
         if request.max_attempts == Some(0) {
             return Err(BadRequest("max_attempts must be at least 1, got 0".into()).into());
@@ -53,7 +53,9 @@ impl AdminService {
             request.inherit(&copy);
         }
         let command = consumer_group::command(request);
-        admin_result(&group.put_subscription_group(&command, term, deadline).await?, &command.name)
+        let result = group.put_subscription_group(&command, term, deadline).await;
+        self.broker.metrics.consumer_group_put(&group.name, result.is_ok(), started.elapsed());
+        admin_result(&result?, &command.name)
     }
 
     /// Deletes a consumer group with its progress.

@@ -95,6 +95,7 @@ impl AdminService {
         term: Term,
         deadline: Instant,
     ) -> Result<AdminResult> {
+        let started = Instant::now();
         self.inherit(group, &mut command, deadline).await;
         let request = &PutTopicRequest { message_type: command.message_type, ..request.clone() };
         command.placement = self.resolve_placement(group, request, command.placement, deadline).await?;
@@ -112,7 +113,9 @@ impl AdminService {
             }
             command.placement.clear();
         }
-        admin_result(&group.put_topic(&command, term, deadline).await?, &command.name)
+        let result = group.put_topic(&command, term, deadline).await;
+        self.broker.metrics.topic_put(&group.name, result.is_ok(), started.elapsed());
+        admin_result(&result?, &command.name)
     }
 
     /// Gives a new copy the type and the queues of an existing one, unless `command` sets them.

@@ -1,56 +1,69 @@
 //! Consumer lag: the messages that a consumer group has not acknowledged, whether delivered or not.
 
-use mq_protocol::names::resource_key;
-use mq_store::QueueId;
-use rustc_hash::FxHashMap;
+use mq_runtime::clock::SystemClock;
+use prometheus_client::registry::Registry;
 
-use super::{Metrics, OutLabels, signed};
-use crate::group::Groups;
-use crate::state::StateView;
+use super::refresh::Existing;
+use super::series::Series;
+use super::{OutLabels, define_metrics};
+use crate::group::OpenState;
+use crate::group::consume::LagSummary;
+use crate::service::admin::AdminService;
 
-impl Metrics {
-    /// Only leaders export lag, so that a sum over all brokers counts each message once.
-    pub(super) fn refresh_lag(&self, groups: &Groups) {
-        let mut series = FxHashMap::default();
-        for group in groups.iter().filter(|group| group.leads() && group.raft.status().not_ready().is_none())
-        {
-            if let Ok(open) = group.open() {
-                series.extend(lags(&group.name, &open.view));
-            }
-        }
-        for (labels, lag) in &series {
-            self.consumer_lag.get_or_create(labels).set(signed(*lag));
-        }
-        let previous = std::mem::replace(&mut *self.lag_series.lock(), series.keys().cloned().collect());
-        for labels in previous.iter().filter(|labels| !series.contains_key(labels)) {
-            self.consumer_lag.remove(labels);
+define_metrics! {
+    pub(super) struct LagMetrics {}
+    fn register {
+        lag: Series<OutLabels> = "rocketmq_consumer_lag_messages",
+            "Messages not yet acknowledged by a consumer group (leader only)",
+        lag_latency: Series<OutLabels> = "rocketmq_consumer_lag_latency_milliseconds",
+            "Age of the oldest unacknowledged message (leader only)",
+        in_flight: Series<OutLabels> = "rocketmq_consumer_inflight_messages",
+            "Messages delivered and not acknowledged, including those that wait for a retry (leader only)",
+        ready: Series<OutLabels> = "rocketmq_consumer_ready_messages",
+            "Messages not yet delivered (leader only)",
+        queueing_latency: Series<OutLabels> = "rocketmq_consumer_queueing_latency_milliseconds",
+            "Age of the oldest message not yet delivered (leader only)",
+    }
+}
+
+impl LagMetrics {
+    pub(super) fn publish(&self, backlogs: &[(OutLabels, LagSummary)]) {
+        let set = |gauges: &Series<OutLabels>, value: &dyn Fn(&LagSummary) -> u64| {
+            gauges.set_all(backlogs.iter().map(|(labels, summary)| (labels.clone(), value(summary))));
+        };
+        let now = SystemClock::wall_now_ms();
+        let age = |store_time: Option<u64>| store_time.map_or(0, |time| now.saturating_sub(time));
+        set(&self.lag, &|summary| summary.lag);
+        set(&self.lag_latency, &|summary| age(summary.oldest_unacknowledged));
+        set(&self.in_flight, &|summary| summary.in_flight);
+        set(&self.ready, &|summary| summary.lag.saturating_sub(summary.in_flight));
+        set(&self.queueing_latency, &|summary| age(summary.oldest_undelivered));
+    }
+
+    /// Removes the series of deleted topics and consumer groups, and of broker groups that this node no longer leads.
+    pub(super) fn remove_stale(&self, existing: &Existing<'_>) {
+        for gauges in [&self.lag, &self.lag_latency, &self.in_flight, &self.ready, &self.queueing_latency] {
+            gauges.retain(|OutLabels { node_id, topic, consumer_group, .. }| {
+                existing.leads(node_id) && existing.has_subscription(node_id, topic, consumer_group)
+            });
         }
     }
 }
 
-/// Returns the lag of every consumer group in every topic that it has consumed from.
-fn lags(broker_group: &str, view: &StateView) -> impl Iterator<Item = (OutLabels, u64)> {
-    let cursors = view.shared().deliveries.lock().cursors();
-    let mut consumed = FxHashMap::<_, u64>::default();
-    for (key, cursor, unsettled) in cursors {
-        let (min, _) = view.queue_range(key.queue);
-        *consumed.entry((key.group.id, key.queue.topic_id)).or_default() +=
-            cursor.saturating_sub(min + unsettled);
-    }
-    let mut stored = FxHashMap::<_, u64>::default();
-    consumed.into_iter().filter_map(move |((group, topic), consumed)| {
-        let (group, topic) = (view.group_by_id(group)?, view.topic_by_id(topic)?);
-        let stored = stored.entry(topic.id).or_insert_with(|| {
-            let range = |queue| view.queue_range(QueueId::new(topic.id, topic.incarnation, queue));
-            (0..topic.queues).map(range).map(|(min, next)| next.saturating_sub(min)).sum()
+/// Yields the lag of every consumer group in every topic that it consumes. Each step blocks on disk I/O.
+pub(super) fn sample(
+    admin: &AdminService,
+    broker_group: &str,
+    open: &OpenState,
+) -> impl Iterator<Item = (OutLabels, LagSummary)> {
+    let consumed = admin.consumed_topics(&open.view).into_iter();
+    let pairs =
+        consumed.flat_map(|(consumer, topics)| topics.into_iter().map(move |topic| (consumer, topic)));
+    pairs.filter_map(move |(consumer, topic)| {
+        let (consumer, topic) = (open.view.group_by_id(consumer)?, open.view.topic_by_id(topic)?);
+        let summary = open.consumer.topic_lag(&consumer, &topic).inspect_err(|error| {
+            tracing::debug!(group = broker_group, topic = topic.name, %error, "failed to measure the lag");
         });
-        let labels = OutLabels {
-            node_id: broker_group.to_owned(),
-            topic: resource_key(&topic.namespace, &topic.name),
-            consumer_group: resource_key(&group.namespace, &group.name),
-            is_system: "false",
-            is_retry: "false",
-        };
-        Some((labels, stored.saturating_sub(consumed)))
+        Some((OutLabels::backlog(broker_group, &topic, &consumer), summary.ok()?))
     })
 }

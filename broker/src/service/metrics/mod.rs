@@ -2,9 +2,14 @@
 //! are named `raftmq_…`. Every label value comes from a bounded set: existing topics and groups, tracked
 //! clients, or constants.
 
+mod events;
 mod health;
 mod lag;
+mod pending;
 mod refresh;
+pub(crate) mod sampler;
+mod series;
+mod storage;
 mod traffic;
 
 use std::time::Duration;
@@ -23,8 +28,9 @@ use rustc_hash::FxHashMap;
 pub(crate) use self::traffic::{Flow, History};
 use self::traffic::{Traffic, Volume};
 use crate::config::Config;
+use crate::group::BrokerGroup;
 use crate::model::{Delivery, Message, MessageType, content_type};
-use crate::state::Topic;
+use crate::state::{SubscriptionGroup, Topic};
 
 /// Maximum length of a label value supplied by a client.
 const LABEL_CHARS_MAX: usize = 32;
@@ -46,6 +52,50 @@ struct OutLabels {
     consumer_group: String,
     is_system: &'static str,
     is_retry: &'static str,
+}
+
+impl OutLabels {
+    /// Returns the labels of a backlog. Retries stay in their queue, so they have no series of their own.
+    fn backlog(broker_group: &str, topic: &Topic, consumer: &SubscriptionGroup) -> Self {
+        Self {
+            node_id: broker_group.to_owned(),
+            topic: resource_key(&topic.namespace, &topic.name),
+            consumer_group: resource_key(&consumer.namespace, &consumer.name),
+            is_system: "false",
+            is_retry: "false",
+        }
+    }
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct NodeLabel {
+    node_id: String,
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct TopicLabels {
+    node_id: String,
+    topic: String,
+}
+
+impl TopicLabels {
+    fn new(broker_group: &str, topic: &Topic) -> Self {
+        Self { node_id: broker_group.to_owned(), topic: resource_key(&topic.namespace, &topic.name) }
+    }
+}
+
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct InvocationLabels {
+    node_id: String,
+    invocation_status: &'static str,
+    is_system: &'static str,
+}
+
+impl InvocationLabels {
+    fn new(broker_group: &str, succeeded: bool) -> Self {
+        let invocation_status = if succeeded { "success" } else { "failure" };
+        Self { node_id: broker_group.to_owned(), invocation_status, is_system: "false" }
+    }
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -71,12 +121,6 @@ struct BrokerGroupLabel {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct MemberLabel {
-    group: String,
-    member: u64,
-}
-
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct TransferLabel {
     group: String,
     member: u64,
@@ -98,14 +142,18 @@ fn latency_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.25, 2.0, 18))
 }
 
+fn create_histogram() -> Histogram {
+    Histogram::new([10.0, 100.0, 1_000.0, 3_000.0, 5_000.0])
+}
+
 type GroupGauge = Family<BrokerGroupLabel, Gauge>;
 type Histograms<Labels> = Family<Labels, Histogram, fn() -> Histogram>;
 
 /// Defines a struct from plain fields and tables of metrics, with `Default` and one registration method per
 /// table. A row is `field: Type [optional histogram constructor] = "name", "help",`.
 macro_rules! define_metrics {
-    (@new) => { Default::default() };
-    (@new $histogram:ident) => { Family::new_with_constructor($histogram) };
+    (@new $kind:ty) => { Default::default() };
+    (@new $kind:ty, $histogram:ident) => { <$kind>::new_with_constructor($histogram) };
     (
         $(#[$doc:meta])*
         $vis:vis struct $set:ident { $($(#[$field_doc:meta])* $field_vis:vis $field:ident: $type:ty,)* }
@@ -120,7 +168,7 @@ macro_rules! define_metrics {
 
         impl Default for $set {
             fn default() -> Self {
-                Self { $($field: Default::default(),)* $($($metric: define_metrics!(@new $($new)?),)*)* }
+                Self { $($field: Default::default(),)* $($($metric: define_metrics!(@new $kind $(, $new)?),)*)* }
             }
         }
 
@@ -140,20 +188,26 @@ define_metrics! {
         /// The `node_id` label of the metrics that cover the whole process.
         node_id: String,
         pub(crate) health: health::HealthMetrics,
-        lag_series: Mutex<Vec<OutLabels>>,
+        lag: lag::LagMetrics,
+        events: events::EventMetrics,
+        pending: pending::PendingMetrics,
+        storage: storage::StorageMetrics,
         last_terms: Mutex<Vec<(String, u64)>>,
         series: Mutex<ActiveSeries>,
         /// By broker group.
         traffic: Mutex<FxHashMap<String, Traffic>>,
     }
     fn register_traffic {
-        consumer_lag: Family<OutLabels, Gauge> = "rocketmq_consumer_lag_messages",
-            "Messages not yet acknowledged by a consumer group (leader only)",
         messages_in: Family<InLabels, Counter> = "rocketmq_messages_in", "Messages stored",
         bytes_in: Family<InLabels, Counter> = "rocketmq_throughput_in", "Message body bytes stored",
         message_size: Histograms<InLabels> [size_histogram] = "rocketmq_message_size", "Body size in bytes",
         messages_out: Family<OutLabels, Counter> = "rocketmq_messages_out", "Messages delivered",
         bytes_out: Family<OutLabels, Counter> = "rocketmq_throughput_out", "Message body bytes delivered",
+        topic_creations: Histograms<InvocationLabels> [create_histogram] =
+            "rocketmq_topic_create_execution_time_milliseconds", "Time to create or update a topic on request",
+        group_creations: Histograms<InvocationLabels> [create_histogram] =
+            "rocketmq_consumer_group_create_execution_time_milliseconds",
+            "Time to create or update a consumer group on request",
     }
     fn register_node {
         rpc_latency: Histograms<RpcLabels> [latency_histogram] = "rocketmq_rpc_latency",
@@ -189,10 +243,6 @@ define_metrics! {
         uncommitted_bytes: GroupGauge = "raftmq_uncommitted_bytes", "Bytes proposed but not yet applied",
         uncommitted_bytes_max: GroupGauge = "raftmq_uncommitted_bytes_max",
             "Current limit on bytes proposed but not yet applied: about one second of the group's throughput",
-        member_lag: Family<MemberLabel, Gauge> = "raftmq_member_lag_entries",
-            "Log entries by which a member lags (leader only)",
-        member_in_flight: Family<MemberLabel, Gauge> = "raftmq_member_in_flight_bytes",
-            "Bytes sent to a member and not yet acknowledged (leader only)",
         snapshot_done: Family<TransferLabel, Gauge> = "raftmq_snapshot_done_bytes",
             "Bytes transferred so far by a running snapshot transfer",
         snapshot_bytes: Family<TransferLabel, Gauge> = "raftmq_snapshot_bytes",
@@ -234,9 +284,24 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let common = [("cluster".into(), self.cluster.clone().into()), ("node_type".into(), "broker".into())];
         let rocketmq = registry.sub_registry_with_labels(common.into_iter());
+        self.lag.register(rocketmq);
         self.register_traffic(rocketmq);
-        self.register_node(rocketmq.sub_registry_with_label(("node_id".into(), self.node_id.clone().into())));
+        self.events.register(rocketmq);
+        self.pending.register(rocketmq);
+        let medium = [("storage_type".into(), "local".into()), ("storage_medium".into(), "disk".into())];
+        let store = rocketmq.sub_registry_with_labels(medium.into_iter());
+        self.storage.register_store(store);
+        self.events.register_store(store);
+        self.pending.register_store(store);
+        let node = rocketmq.sub_registry_with_label(("node_id".into(), self.node_id.clone().into()));
+        self.register_node(node);
+        node.register(
+            "rocketmq_rpc_latency_milliseconds",
+            "`rocketmq_rpc_latency` under the name that RocketMQ's Prometheus exporter gives it",
+            self.rpc_latency.clone(),
+        );
         self.register_raftmq(registry);
+        self.storage.register_raftmq(registry);
         self.health.register(registry);
     }
 
@@ -299,6 +364,18 @@ impl Metrics {
         }
     }
 
+    /// Records a request to create or update a topic.
+    pub(crate) fn topic_put(&self, broker_group: &str, succeeded: bool, time: Duration) {
+        let labels = InvocationLabels::new(broker_group, succeeded);
+        self.topic_creations.get_or_create(&labels).observe(time.as_secs_f64() * 1_000.0);
+    }
+
+    /// Records a request to create or update a consumer group.
+    pub(crate) fn consumer_group_put(&self, broker_group: &str, succeeded: bool, time: Duration) {
+        let labels = InvocationLabels::new(broker_group, succeeded);
+        self.group_creations.get_or_create(&labels).observe(time.as_secs_f64() * 1_000.0);
+    }
+
     /// Records a compressed body that did not inflate.
     pub fn inflate_failed(&self) {
         self.inflate_failures.inc();
@@ -343,6 +420,12 @@ impl Metrics {
         };
         self.rpc_latency.get_or_create(&labels).observe(latency.as_secs_f64() * 1_000.0);
     }
+}
+
+/// Returns whether this node exports the gauges of the group's replicated state. Only the leader does, so that a sum over
+/// all brokers counts each message once.
+fn is_serving_leader(group: &BrokerGroup) -> bool {
+    group.leads() && group.raft.status().not_ready().is_none()
 }
 
 fn message_type_label(message_type: MessageType) -> &'static str {

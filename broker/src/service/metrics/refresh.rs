@@ -7,8 +7,8 @@ use mq_runtime::clock::SystemClock;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{
-    BrokerGroupLabel, Connection, Flow, LABEL_CHARS_MAX, MemberLabel, Metrics, SubscriptionLabel,
-    TransferLabel, UNKNOWN_GROUP, label_value, signed,
+    BrokerGroupLabel, Connection, Flow, LABEL_CHARS_MAX, Metrics, SubscriptionLabel, TransferLabel,
+    UNKNOWN_GROUP, is_serving_leader, label_value, signed,
 };
 use crate::group::{BrokerGroup, Groups};
 use crate::service::clients::Clients;
@@ -18,14 +18,37 @@ use crate::state::{SubscriptionGroup, Topic};
 #[derive(Default)]
 struct Names {
     topics: FxHashSet<String>,
+    /// With and without their namespace: the delivery counters omit it.
     consumer_groups: FxHashSet<String>,
+    leads: bool,
+}
+
+/// What may have series, by broker group.
+#[derive(Default)]
+pub(super) struct Existing<'a>(FxHashMap<&'a str, Names>);
+
+impl Existing<'_> {
+    pub(super) fn leads(&self, broker_group: &str) -> bool {
+        self.0.get(broker_group).is_some_and(|names| names.leads)
+    }
+
+    pub(super) fn has_topic(&self, broker_group: &str, topic: &str) -> bool {
+        self.0.get(broker_group).is_some_and(|names| names.topics.contains(topic))
+    }
+
+    pub(super) fn has_subscription(&self, broker_group: &str, topic: &str, consumer_group: &str) -> bool {
+        let names = self.0.get(broker_group);
+        names.is_some_and(|names| {
+            names.topics.contains(topic) && names.consumer_groups.contains(consumer_group)
+        })
+    }
 }
 
 impl Metrics {
     /// Samples the gauges. Called about once a second.
     pub fn refresh(&self, groups: &Groups, clients: &Clients) {
         let mut topics = FxHashSet::default();
-        let mut existing = FxHashMap::default();
+        let mut existing = Existing::default();
         let mut group_names = FxHashSet::default();
         self.skipped.clear();
         self.filters.clear();
@@ -34,12 +57,16 @@ impl Metrics {
         for group in groups.iter() {
             let label = BrokerGroupLabel { group: group.name.clone() };
             if let Ok(open) = group.open() {
-                let names: &mut Names = existing.entry(group.name.as_str()).or_default();
+                let names: &mut Names = existing.0.entry(group.name.as_str()).or_default();
+                names.leads = is_serving_leader(group);
                 names.topics.extend(open.view.topics().iter().map(|t| resource_key(&t.namespace, &t.name)));
                 topics.extend(names.topics.iter().cloned());
                 let known = open.view.groups();
                 names.consumer_groups.extend(known.iter().map(|g| g.name.clone()));
-                group_names.extend(known.iter().map(|g| resource_key(&g.namespace, &g.name)));
+                let qualified = known.iter().map(|g| resource_key(&g.namespace, &g.name));
+                names.consumer_groups.extend(qualified.clone());
+                group_names.extend(qualified);
+                self.events.collect(group, open);
                 self.log_floor.get_or_create(&label).set(signed(open.view.floor().offset.0));
                 for (consumer, topic, count) in open.view.skipped() {
                     self.skipped.get_or_create(&subscription(group, &topic, &consumer)).set(signed(count));
@@ -70,7 +97,7 @@ impl Metrics {
         self.subscription_groups.set(signed(group_names.len() as u64));
         self.refresh_traffic(&existing);
         self.remove_deleted(&existing);
-        self.refresh_lag(groups);
+        self.storage.refresh(groups);
         self.refresh_clients(clients, &group_names);
     }
 
@@ -98,20 +125,6 @@ impl Metrics {
             self.snapshot_done.get_or_create(&label).set(signed(transfer.done));
             self.snapshot_bytes.get_or_create(&label).set(signed(transfer.of));
         }
-        for member in &status.members {
-            let label = MemberLabel { group: group.name.clone(), member: member.id };
-            match member.matched.filter(|_| status.leader_ready) {
-                Some(matched) => {
-                    let lag = index(status.last).saturating_sub(matched.0);
-                    self.member_lag.get_or_create(&label).set(signed(lag));
-                    self.member_in_flight.get_or_create(&label).set(signed(member.in_flight_bytes));
-                }
-                None => {
-                    self.member_lag.remove(&label);
-                    self.member_in_flight.remove(&label);
-                }
-            }
-        }
         let mut terms = self.last_terms.lock();
         match terms.iter_mut().find(|(name, _)| *name == group.name) {
             Some((_, previous)) => {
@@ -123,7 +136,7 @@ impl Metrics {
     }
 
     /// Moves the volumes since the last refresh to the histories, and samples those.
-    fn refresh_traffic(&self, existing: &FxHashMap<&str, Names>) {
+    fn refresh_traffic(&self, existing: &Existing<'_>) {
         let mut traffic = self.traffic.lock();
         let mut series = self.series.lock();
         for (labels, volume) in series.incoming.iter_mut().filter(|(_, volume)| volume.messages > 0) {
@@ -138,14 +151,13 @@ impl Metrics {
             group.add(Flow::Delivered, std::mem::take(volume));
         }
         drop(series);
-        let (now, wall_ms, none) = (Instant::now(), SystemClock::wall_now_ms(), Names::default());
+        let (now, wall_ms) = (Instant::now(), SystemClock::wall_now_ms());
         for (name, group) in traffic.iter_mut() {
-            let Names { topics, consumer_groups } = existing.get(name.as_str()).unwrap_or(&none);
             group.flows.retain(|flow, _| match flow {
                 Flow::Stored | Flow::Delivered => true,
-                Flow::StoredIn { topic } => topics.contains(topic),
+                Flow::StoredIn { topic } => existing.has_topic(name, topic),
                 Flow::DeliveredTo { topic, consumer_group } => {
-                    topics.contains(topic) && consumer_groups.contains(consumer_group)
+                    existing.has_subscription(name, topic, consumer_group)
                 }
             });
             group.sample(now, wall_ms);
@@ -153,11 +165,13 @@ impl Metrics {
     }
 
     /// Removes the series of topics and consumer groups that their broker group no longer has.
-    fn remove_deleted(&self, existing: &FxHashMap<&str, Names>) {
+    fn remove_deleted(&self, existing: &Existing<'_>) {
+        self.lag.remove_stale(existing);
+        self.pending.remove_stale(existing);
+        self.events.remove_deleted(existing);
         let mut series = self.series.lock();
         series.incoming.retain(|labels, _| {
-            let names = existing.get(labels.node_id.as_str());
-            let keep = names.is_some_and(|names| names.topics.contains(&labels.topic));
+            let keep = existing.has_topic(&labels.node_id, &labels.topic);
             if !keep {
                 self.messages_in.remove(labels);
                 self.bytes_in.remove(labels);
@@ -166,9 +180,7 @@ impl Metrics {
             keep
         });
         series.outgoing.retain(|labels, _| {
-            let keep = existing.get(labels.node_id.as_str()).is_some_and(|names| {
-                names.topics.contains(&labels.topic) && names.consumer_groups.contains(&labels.consumer_group)
-            });
+            let keep = existing.has_subscription(&labels.node_id, &labels.topic, &labels.consumer_group);
             if !keep {
                 self.messages_out.remove(labels);
                 self.bytes_out.remove(labels);
