@@ -1,0 +1,91 @@
+# Unit tests of alerts.yml: promtool test rules alerts_test.yml
+rule_files:
+  - alerts.yml
+
+tests:
+  - name: lag is summed over broker groups, its age is not, and both survive a leader change
+    interval: 1m
+    input_series:
+      - series: rocketmq_consumer_lag_messages{cluster="c", instance="b1", node_id="a", consumer_group="g", topic="t"}
+        values: 60000x5 stale
+      - series: rocketmq_consumer_lag_messages{cluster="c", instance="b2", node_id="a", consumer_group="g", topic="t"}
+        values: _x6 60000x10
+      - series: rocketmq_consumer_lag_messages{cluster="c", instance="b2", node_id="b", consumer_group="g", topic="t"}
+        values: 60000x15
+      - series: rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="a", consumer_group="g", topic="t"}
+        values: 0+60000x15
+      - series: rocketmq_consumer_lag_latency_milliseconds{cluster="c", node_id="b", consumer_group="g", topic="t"}
+        values: 0+60000x15
+    alert_rule_test:
+      - {eval_time: 10m, alertname: RaftMQConsumerBehind, exp_alerts: []}
+      - eval_time: 11m
+        alertname: RaftMQConsumerBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, consumer_group: g, topic: t}
+            exp_annotations:
+              summary: The oldest message that g has not acknowledged in t is 11m 0s old
+              runbook: docs/operations/monitoring.md#consumer-lag
+      - eval_time: 10m
+        alertname: RaftMQConsumerLagHigh
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, consumer_group: g, topic: t}
+            exp_annotations:
+              summary: g is 120k messages behind in t
+              runbook: docs/operations/monitoring.md#consumer-lag
+
+  - name: a partition names the isolated member only, and the group keeps its quorum
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_has_quorum{cluster="c", instance="b1", group="a"}', values: 1x5}
+      - {series: 'raftmq_has_quorum{cluster="c", instance="b3", group="a"}', values: 1 0x4}
+      - {series: 'raftmq_member_up{cluster="c", instance="b1", group="a", member_node="b3"}', values: 1 0x4}
+      - {series: 'raftmq_member_up{cluster="c", instance="b3", group="a", member_node="b3"}', values: 1x5}
+      - {series: 'raftmq_member_up{cluster="c", instance="b3", group="a", member_node="b1"}', values: 1 0x4}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: RaftMQNoQuorum, exp_alerts: []}
+      - eval_time: 3m
+        alertname: RaftMQMemberLost
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, group: a, member_node: b3}
+            exp_annotations:
+              summary: a cannot reach its member b3
+              runbook: docs/operations/membership.md#replace-a-node
+
+  - name: one cluster's quorum does not hide another's loss
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_has_quorum{cluster="c", instance="b1", group="a"}', values: 0x5}
+      - {series: 'raftmq_has_quorum{cluster="d", instance="b4", group="a"}', values: 1x5}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: RaftMQNoQuorum
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, group: a}
+            exp_annotations:
+              summary: a has no quorum and serves no requests
+              runbook: docs/operations/recovery.md
+
+  - name: the first dead letter and the first skipped message alert, and the alerts end
+    interval: 1m
+    input_series:
+      - series: rocketmq_send_to_dlq_messages_total{cluster="c", consumer_group="g", topic="t"}
+        values: 0x5 1x90
+      - series: raftmq_skipped_messages{cluster="c", group="a", consumer_group="g", topic="t"}
+        values: _x5 7x90
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing", alertname=~"RaftMQDeadLetters|RaftMQMessagesSkipped"})
+        eval_time: 8m
+        exp_samples: [{labels: "{}", value: 2}]
+      - {expr: ALERTS, eval_time: 80m, exp_samples: []}
+
+  - name: the disk alerts follow the configured limit
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_disk_used_percent{instance="b1"}', values: 72x15}
+      - {series: 'raftmq_disk_refuse_percent{instance="b1"}', values: 80x15}
+      - {series: 'raftmq_disk_used_percent{instance="b2"}', values: 72x15}
+      - {series: 'raftmq_disk_refuse_percent{instance="b2"}', values: 90x15}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="RaftMQDiskFilling", instance="b1"}', value: 1}]
