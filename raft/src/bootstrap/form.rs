@@ -71,7 +71,8 @@ fn decide(own: Option<&str>, first: bool, list: &[wire::Member], responses: &Res
                 None => Decision::Reject(
                     "identity",
                     format!("the member of {theirs} that {name} knows"),
-                    "an emptied data directory (a new member needs `join`)".to_owned(),
+                    "an emptied data directory (start the node with `--join`, then run `mqadmin joinNode`)"
+                        .to_owned(),
                 ),
             };
         }

@@ -39,13 +39,7 @@ pub(crate) async fn follow(
         clock.set_leading(now.me);
         let settled = !now.me || now.ready;
         if *leadership.borrow() != now {
-            tracing::info!(
-                group = %endpoint.local.group,
-                term = now.term.0,
-                leader = now.leader.as_ref().map_or(0, |l| l.id),
-                ready = now.ready,
-                "leadership"
-            );
+            log_change(&endpoint.local.group, &now);
             leadership.send_replace(now);
         }
         update_members(&raft, &endpoint, &mut saved).await;
@@ -62,6 +56,16 @@ pub(crate) async fn follow(
             leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
             return;
         }
+    }
+}
+
+fn log_change(group: &str, leadership: &Leadership) {
+    let term = leadership.term.0;
+    match &leadership.leader {
+        _ if leadership.ready => tracing::info!(%group, term, "serving as the leader"),
+        _ if leadership.me => tracing::info!(%group, term, "elected leader; applying the log"),
+        Some(leader) => tracing::info!(%group, term, leader = leader.node, "following a leader"),
+        None => tracing::info!(%group, term, "waiting for a leader"),
     }
 }
 
