@@ -76,6 +76,8 @@ find_test_packages() {
   have strace || need strace
   compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || need libfaketime
   have chromium || have chromium-browser || need chromium
+  # The test of deploy/monitoring. The package includes promtool.
+  { have prometheus && have promtool; } || need prometheus
   # The official clients. Debian's Go is too old for the Go client.
   have go || fail "no go; the tests need Go 1.26 or newer, from https://go.dev/dl"
   have node || need nodejs

@@ -366,6 +366,8 @@ impl Services {
         tasks.spawn("broker group availability", OnError::StopProcess, run);
         let run = Arc::clone(&self.service).confirm_deliveries();
         tasks.spawn("delivery confirmations", OnError::StopProcess, run);
+        let run = crate::service::metrics::sampler::run(Arc::clone(&self.admin), tasks.token());
+        tasks.spawn("backlog metrics", OnError::StopProcess, run);
         let (service, stop) = (Arc::clone(&self.service), tasks.token());
         tasks.spawn("metrics", OnError::StopProcess, async move {
             let BrokerService { cluster, clients, metrics, .. } = &*service;

@@ -117,6 +117,7 @@ async fn serve(config: &Config) -> Result<Exit, NotStarted> {
         .merge(admin_http::probe_routes(server.readiness()))
         .merge(admin_http::restart_route(server.restart_check()));
     monitoring::serve(&lifecycle.tasks, port, routes, Arc::new(server.tls().clients().clone().into()));
-    tracing::info!(cluster = config.cluster, node = config.node, api = %server.api_address(), "name server started");
+    let version = env!("CARGO_PKG_VERSION");
+    tracing::info!(version, cluster = config.cluster, node = config.node, api = %server.api_address(), "name server started");
     Ok(lifecycle.run(STOP_TIMEOUT, server.stop()).await)
 }

@@ -15,3 +15,4 @@ pub mod tls;
 
 pub use channel_pool::{ChannelPool, request_not_sent};
 pub use startup::Deps;
+pub use throttle::Throttle;

@@ -7,6 +7,7 @@ pub(crate) mod balance;
 pub mod consume;
 pub mod delay;
 pub mod disk;
+pub(crate) mod events;
 mod lifecycle;
 pub(crate) mod members;
 pub(crate) mod outage;
@@ -75,6 +76,7 @@ pub struct BrokerGroup {
     /// Tracks failures to register with the name servers.
     pub(crate) registration: Outage,
     pub(crate) members: members::Liveness,
+    pub(crate) events: events::Events,
     /// Whether the group has reached the feature level of the remoting protocol. Levels never fall.
     supports_remoting: AtomicBool,
     stopped: Arc<AtomicBool>,
@@ -111,6 +113,7 @@ impl BrokerGroup {
             caught_up: AtomicBool::new(false),
             registration: Outage::default(),
             members: members::Liveness::default(),
+            events: events::Events::default(),
             supports_remoting: AtomicBool::new(false),
             stopped,
             last_leader: Mutex::new(None),
