@@ -3,7 +3,7 @@
 use std::fmt;
 
 use mq_client::admin::AdminError;
-use mq_client::{ConfigError, NotStored, ReceiveError, SendError};
+use mq_client::{ConfigError, NotStored, ReceiveError, RequestError, SendError};
 
 pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 
@@ -60,6 +60,11 @@ impl CliError {
         self.kind as u8
     }
 
+    /// Returns whether the error describes a state of the cluster that may end by itself.
+    pub(crate) fn may_pass(&self) -> bool {
+        matches!(self.kind, Kind::Unavailable | Kind::Unhealthy)
+    }
+
     /// Returns the label printed before the message.
     pub(crate) fn prefix(&self) -> &'static str {
         if self.kind == Kind::Unhealthy { "unhealthy" } else { "error" }
@@ -113,6 +118,17 @@ impl From<ReceiveError> for CliError {
             ReceiveError::Invalid(_) => Self::usage(error),
             ReceiveError::Refused(cause) => Self::from_code(cause.code(), &error),
             ReceiveError::Unavailable(_) => Self::unavailable(error),
+        }
+    }
+}
+
+impl From<RequestError> for CliError {
+    fn from(error: RequestError) -> Self {
+        match &error {
+            RequestError::Invalid(_) => Self::usage(error),
+            RequestError::Refused(cause) => Self::from_code(cause.code(), &error),
+            RequestError::Unavailable(_) => Self::unavailable(error),
+            _ => Self::failed(error),
         }
     }
 }

@@ -233,23 +233,18 @@ async fn list(options: &GlobalOptions) -> CliResult {
     let (mut rows, mut values) = (Vec::new(), Vec::new());
     for (broker_group, infos) in survey.found {
         for info in infos {
-            values.push(json!({
-                "namespace": info.namespace, "group": info.name, "broker_group": broker_group, "id": info.id,
-                "ordered": info.ordered, "max_attempts": info.max_attempts,
-                "retry_pauses_ms": info.retry_pauses_ms, "consume_enabled": info.consume_enabled,
-                "broadcast_enabled": info.broadcast_enabled,
-                "exponential_pauses": info.exponential.map(|policy| json!({
-                    "initial_ms": policy.initial_ms, "max_ms": policy.max_ms,
-                    "multiplier_percent": policy.multiplier_percent,
-                })),
-                "from_latest": info.from_latest, "unordered_fifo_topics": info.unordered_fifo_topics,
-                "contradicting_filters": info.contradicting_filters.iter().map(|found| json!({
+            let mut value = settings_json(&broker_group, &info);
+            let conflicts = info.contradicting_filters.iter().map(|found| {
+                json!({
                     "topic": found.topic,
                     "clients": found.clients.iter().map(|client| json!({
                         "client_id": client.client_id, "filter": client.filter,
                     })).collect::<Vec<_>>(),
-                })).collect::<Vec<_>>(),
-            }));
+                })
+            });
+            value["contradicting_filters"] = conflicts.collect();
+            value["unordered_fifo_topics"] = json!(info.unordered_fifo_topics);
+            values.push(value);
             rows.push(vec![
                 names::resource_key(&info.namespace, &info.name),
                 info.ordered.to_string(),
@@ -272,6 +267,18 @@ async fn list(options: &GlobalOptions) -> CliResult {
     ];
     output::records(options, values, &heading, rows)?;
     survey.gaps.check_complete()
+}
+
+pub(crate) fn settings_json(broker_group: &str, info: &SubscriptionGroupInfo) -> serde_json::Value {
+    json!({
+        "namespace": info.namespace, "group": info.name, "broker_group": broker_group, "id": info.id,
+        "ordered": info.ordered, "max_attempts": info.max_attempts, "retry_pauses_ms": info.retry_pauses_ms,
+        "consume_enabled": info.consume_enabled, "broadcast_enabled": info.broadcast_enabled,
+        "exponential_pauses": info.exponential.map(|policy| json!({
+            "initial_ms": policy.initial_ms, "max_ms": policy.max_ms, "multiplier_percent": policy.multiplier_percent,
+        })),
+        "from_latest": info.from_latest,
+    })
 }
 
 /// Formats each client's filter for a topic whose subscriptions conflict.

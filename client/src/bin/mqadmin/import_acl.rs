@@ -11,9 +11,8 @@ use mq_protocol::cluster::{AclChange, User};
 use serde_json::json;
 
 use crate::error::{CliError, CliResult};
-use crate::input::Lines;
 use crate::options::GlobalOptions;
-use crate::{output, users};
+use crate::{input, output, users};
 
 /// The size limit of a request to the name servers.
 const FILE_BYTES_MAX: usize = 4 << 20;
@@ -28,15 +27,7 @@ pub(crate) struct ImportAcl {
 }
 
 pub(crate) async fn run(options: &GlobalOptions, arguments: &ImportAcl) -> CliResult {
-    let (name, mut text) = (arguments.file.display(), String::new());
-    for line in Lines::open(&arguments.file)? {
-        text.extend([line.map_err(CliError::usage)?.as_str(), "\n"]);
-        if text.len() > FILE_BYTES_MAX {
-            return Err(CliError::usage(format!(
-                "{name}: the file exceeds the limit of {FILE_BYTES_MAX} bytes"
-            )));
-        }
-    }
+    let (name, text) = (arguments.file.display(), input::read_text(&arguments.file, FILE_BYTES_MAX)?);
     let file::Import { mut users, warnings } =
         file::parse(&text).map_err(|problem| CliError::usage(format!("{name}: {problem}")))?;
     warnings.iter().for_each(|warning| output::warning(format!("{name}: {warning}")));

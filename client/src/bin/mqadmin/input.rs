@@ -108,6 +108,21 @@ impl Lines {
     }
 }
 
+/// Reads a whole file of at most `limit` bytes, with LF line ends.
+pub(crate) fn read_text(path: &Path, limit: usize) -> CliResult<String> {
+    let mut text = String::new();
+    for line in Lines::open(path)? {
+        text.extend([line.map_err(CliError::usage)?.as_str(), "\n"]);
+        if text.len() > limit {
+            return Err(CliError::usage(format!(
+                "{}: the file exceeds the limit of {limit} bytes",
+                path.display()
+            )));
+        }
+    }
+    Ok(text)
+}
+
 impl Iterator for Lines {
     type Item = CliResult<String>;
 

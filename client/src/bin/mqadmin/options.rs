@@ -1,5 +1,6 @@
 //! Options that all commands share.
 
+use std::ffi::OsString;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -124,14 +125,15 @@ impl GlobalOptions {
 
 /// Fails if a global option has different values before and after a subcommand. clap would keep only the last one, which
 /// defeats a shell alias that pins `-c`.
-pub(crate) fn check_repeated_options(command: Command) -> CliResult {
+pub(crate) fn check_repeated_options(command: Command, arguments: &[OsString]) -> CliResult {
     fn declare_everywhere(command: Command, options: &[Arg]) -> Command {
         command.mut_subcommands(|subcommand| declare_everywhere(subcommand.args(options), options))
     }
     let local = |option: &Arg| option.clone().global(false);
     let options: Vec<_> =
         command.get_arguments().filter(|option| option.is_global_set()).map(local).collect();
-    let matches = declare_everywhere(command.mut_args(|option| option.global(false)), &options).get_matches();
+    let matches = declare_everywhere(command.mut_args(|option| option.global(false)), &options)
+        .get_matches_from(arguments);
     for option in options.iter().filter(|option| option.get_action().takes_values()) {
         let levels = std::iter::successors(Some(&matches), |level| Some(level.subcommand()?.1));
         let mut values = levels.filter_map(|level| level.get_raw(option.get_id().as_str())).flatten();

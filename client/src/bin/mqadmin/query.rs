@@ -1,5 +1,7 @@
 //! `queryMsgByKey` and `queryMsgById`: message lookup.
 
+use std::ops::RangeInclusive;
+
 use clap::Args;
 use mq_client::admin::Admin;
 use mq_protocol::cluster::find_messages_request::By;
@@ -50,7 +52,7 @@ pub(crate) struct QueryByKey {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryById {
-    /// Message id or offset id
+    /// Message id or offset id; hexadecimal ids may be separated by commas
     #[arg(short = 'i', long = "msgId")]
     id: String,
     /// Topic name; required unless the id is an offset id
@@ -61,6 +63,18 @@ pub(crate) struct QueryById {
     namespace: String,
     #[command(flatten)]
     pub(crate) scope: Scope,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct QueryByUniqueKey {
+    #[command(flatten)]
+    pub(crate) query: QueryById,
+    /// Earliest store time, inclusive; same formats as `resetOffsetByTime -s`
+    #[arg(short = 's', long = "startTime", value_parser = TimeArgument::parse_past)]
+    begin: Option<TimeArgument>,
+    /// Latest store time, inclusive
+    #[arg(short = 'e', long = "endTime", value_parser = TimeArgument::parse)]
+    end: Option<TimeArgument>,
 }
 
 /// A message with its broker group.
@@ -156,22 +170,47 @@ pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> Cl
     gaps.check_complete()
 }
 
-pub(crate) async fn by_id(options: &GlobalOptions, arguments: QueryById) -> CliResult {
+pub(crate) async fn by_id(options: &GlobalOptions, query: QueryById) -> CliResult {
+    by_unique_key(options, QueryByUniqueKey { query, begin: None, end: None }).await
+}
+
+pub(crate) async fn by_unique_key(options: &GlobalOptions, arguments: QueryByUniqueKey) -> CliResult {
+    let QueryByUniqueKey { query, begin, end } = arguments;
+    let (begin, end) = (begin.unwrap_or(TimeArgument::Millis(0)), end.unwrap_or(TimeArgument::Now));
+    if begin.as_millis() > end.as_millis() {
+        return Err(CliError::usage(format!("-s {begin} is after -e {end}")));
+    }
+    // An id that a client chose may itself contain a comma.
+    let listed: Vec<_> = query.id.split(',').map(str::trim).collect();
+    let is_list = listed.iter().all(|id| id.len() >= 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    let mut errors = Vec::new();
+    for id in if is_list { listed } else { vec![query.id.as_str()] } {
+        errors.extend(show_by_id(options, &query, id, begin.as_millis()..=end.as_millis()).await.err());
+    }
+    errors.into_iter().reduce(|first, next| first.with_note(&next.to_string())).map_or(Ok(()), Err)
+}
+
+async fn show_by_id(
+    options: &GlobalOptions,
+    arguments: &QueryById,
+    id: &str,
+    stored: RangeInclusive<u64>,
+) -> CliResult {
     if arguments.topic.is_none() && !arguments.namespace.is_empty() {
         output::warning("--namespace has no effect without --topic");
     }
-    let offset = offset_of_message_id(&arguments.id);
+    let offset = offset_of_message_id(id);
     let by = match (&arguments.topic, offset) {
-        (Some(_), _) => By::MessageId(arguments.id.clone()),
+        (Some(_), _) => By::MessageId(id.to_owned()),
         (None, Some(offset)) => By::LogOffset(offset),
         (None, None) => {
             let text =
                 "not an offset id (32 or 56 hexadecimal digits); specify --topic to search by message id";
-            return Err(CliError::usage(format!("message id {}: {text}", arguments.id)));
+            return Err(CliError::usage(format!("message id {id}: {text}")));
         }
     };
     let request = FindMessagesRequest {
-        namespace: arguments.namespace,
+        namespace: arguments.namespace.clone(),
         topic: arguments.topic.clone().unwrap_or_default(),
         by: Some(by),
         ..FindMessagesRequest::default()
@@ -185,9 +224,10 @@ pub(crate) async fn by_id(options: &GlobalOptions, arguments: QueryById) -> CliR
         found = find(options, &arguments.scope, &by_offset).await?.found;
         found.retain(|(_, message)| message.topic == *topic && message.namespace == request.namespace);
     }
+    found.retain(|(_, message)| stored.contains(&store_time(message)));
     if found.is_empty() {
-        gaps.check(&format!("message {} was not found, but there is no result from", arguments.id))?;
-        return Err(CliError::not_found(format!("message {} not found", arguments.id)));
+        gaps.check(&format!("message {id} was not found, but there is no result from"))?;
+        return Err(CliError::not_found(format!("message {id} not found")));
     }
     if options.json {
         output::json(&found.iter().map(as_json).collect())?;

@@ -63,7 +63,11 @@ pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus
 }
 
 /// Returns the queue offsets in each broker group that has the topic.
-async fn offsets(groups: &BrokerGroups, namespace: &str, topic: &str) -> Survey<QueueOffsetsResponse> {
+pub(crate) async fn offsets(
+    groups: &BrokerGroups,
+    namespace: &str,
+    topic: &str,
+) -> Survey<QueueOffsetsResponse> {
     let read = async |admin: &Admin, group| {
         let (namespace, topic) = (namespace.to_owned(), topic.to_owned());
         admin.queue_offsets(QueueOffsetsRequest { group, namespace, topic, local: false }).await

@@ -1,4 +1,4 @@
-//! `resetOffsetByTime`: resets a consumer group's offsets in a topic.
+//! `resetOffsetByTime` and `skipAccumulatedMessage`: reset a consumer group's offsets in a topic.
 
 use clap::Args;
 use mq_client::admin::{Admin, AdminError};
@@ -41,6 +41,26 @@ pub(crate) struct ResetOffset {
     /// Broker group; all that have the topic by default
     #[arg(long = "brokerName", alias = "broker-group")]
     broker_group: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SkipBacklog {
+    /// Consumer group name
+    #[arg(short = 'g', long = "group")]
+    group: String,
+    /// Topic name
+    #[arg(short = 't', long = "topic")]
+    topic: String,
+    /// Namespace of the topic and the consumer group
+    #[arg(long, default_value = "")]
+    namespace: String,
+}
+
+impl From<SkipBacklog> for ResetOffset {
+    fn from(SkipBacklog { group, topic, namespace }: SkipBacklog) -> Self {
+        let (target, timestamp) = (Target::default(), Some(TimeArgument::Now));
+        Self { target, group, topic, namespace, timestamp, queue: None, offset: None, broker_group: None }
+    }
 }
 
 pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliResult {

@@ -1,18 +1,32 @@
 //! Commands with the names and options of RocketMQ's `mqadmin`.
 
+mod command_line;
+mod differences;
+mod listings;
+mod permission;
+mod print;
+mod send;
+
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use mq_client::admin::Admin;
 use mq_protocol::topic_type;
 
+pub(crate) use self::command_line::translate;
+use self::permission::{NamedBrokerGroup, UpdateTopicPerm};
 use crate::clients::{self, ConsumerConnection, ProducerConnection};
 use crate::error::{CliError, CliResult};
 use crate::groups::{self, CreateGroup, DeleteGroup};
 use crate::kv::{self, DeleteKv, PutKv};
+use crate::metadata::backoff::Backoff;
+use crate::metadata::export::{self, Export};
+use crate::metadata::import::{self, Import};
 use crate::options::{GlobalOptions, address_list};
 use crate::output;
-use crate::query::{self, QueryById, QueryByKey};
+use crate::query::{self, QueryById, QueryByKey, QueryByUniqueKey};
 use crate::queues::{self, QueryByOffset, TopicStatus};
-use crate::reset::{self, ResetOffset};
+use crate::reset::{self, ResetOffset, SkipBacklog};
 use crate::retention::{self, DeleteExpired};
 use crate::topics::{self, CreateTopic, NamedTopic};
 use crate::transactions::{self, ListGivenUp};
@@ -24,7 +38,13 @@ pub(crate) enum RocketMqCommand {
     UpdateTopic(UpdateTopic),
     /// RocketMQ-style equivalent of `topic list`
     #[command(name = "topicList")]
-    TopicList(Target),
+    TopicList(TopicList),
+    /// Change the permission of an existing topic
+    #[command(name = "updateTopicPerm")]
+    UpdateTopicPerm(UpdateTopicPerm),
+    /// Print the name of the cluster if it has a topic
+    #[command(name = "topicClusterList")]
+    TopicClusterList(NamedTopic),
     /// RocketMQ-style equivalent of `topic route`
     #[command(name = "topicRoute")]
     TopicRoute(TopicTarget),
@@ -38,8 +58,23 @@ pub(crate) enum RocketMqCommand {
     #[command(name = "queryMsgByKey")]
     QueryMsgByKey(QueryByKey),
     /// Find a message by its message id (requires --topic) or its offset id
-    #[command(name = "queryMsgById", visible_alias = "queryMsgByUniqueKey")]
+    #[command(name = "queryMsgById")]
     QueryMsgById(QueryById),
+    /// Like queryMsgById, within a range of store times
+    #[command(name = "queryMsgByUniqueKey")]
+    QueryMsgByUniqueKey(QueryByUniqueKey),
+    /// Print the stored messages of a topic, queue by queue, without consuming them
+    #[command(name = "printMsg")]
+    PrintMsg(print::PrintTopic),
+    /// Count or print the stored messages of one queue
+    #[command(name = "printMsgByQueue")]
+    PrintMsgByQueue(print::PrintQueue),
+    /// Print some stored messages of a topic; no consumer group's offsets change
+    #[command(name = "consumeMessage")]
+    ConsumeMessage(print::Consume),
+    /// Send one message
+    #[command(name = "sendMessage")]
+    SendMessage(send::SendMessage),
     /// RocketMQ-style equivalent of `topic delete`
     #[command(name = "deleteTopic")]
     DeleteTopic(TopicTarget),
@@ -58,6 +93,24 @@ pub(crate) enum RocketMqCommand {
     /// Reset a consumer group to a store time or an offset; its consumers may keep running
     #[command(name = "resetOffsetByTime")]
     ResetOffsetByTime(ResetOffset),
+    /// Move a consumer group past all stored messages of a topic
+    #[command(name = "skipAccumulatedMessage")]
+    SkipAccumulatedMessage(SkipBacklog),
+    /// Show the settings of a consumer group in each broker group
+    #[command(name = "getConsumerConfig")]
+    GetConsumerConfig(listings::NamedGroup),
+    /// Write the settings of all topics and consumer groups to a file
+    #[command(name = "exportMetadata")]
+    ExportMetadata(Export),
+    /// Create and update topics and consumer groups from an export of RaftMQ or RocketMQ; deletes nothing
+    #[command(name = "importMetadata")]
+    ImportMetadata(Import),
+    /// Stop remoting clients from sending to a broker group
+    #[command(name = "wipeWritePerm")]
+    WipeWritePerm(NamedBrokerGroup),
+    /// Undo wipeWritePerm
+    #[command(name = "addWritePerm")]
+    AddWritePerm(NamedBrokerGroup),
     /// Show the effective configuration of every broker
     #[command(name = "getBrokerConfig")]
     GetBrokerConfig(Target),
@@ -76,7 +129,7 @@ pub(crate) enum RocketMqCommand {
 }
 
 /// RocketMQ's `-b` option.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Target {
     /// Select only this broker and its broker groups, by API address (port 10911); overrides --broker
     #[arg(short = 'b', long = "brokerAddr", value_parser = address_list)]
@@ -100,7 +153,9 @@ impl RocketMqCommand {
     pub(crate) fn broker_address(&self) -> Option<&str> {
         match self {
             Self::UpdateTopic(UpdateTopic { target, .. })
-            | Self::TopicList(target)
+            | Self::TopicList(TopicList { target, .. })
+            | Self::UpdateTopicPerm(UpdateTopicPerm { target, .. })
+            | Self::ExportMetadata(Export { target, .. })
             | Self::TopicRoute(TopicTarget { target, .. })
             | Self::DeleteTopic(TopicTarget { target, .. })
             | Self::UpdateSubGroup(UpdateSubGroup { target, .. })
@@ -109,10 +164,22 @@ impl RocketMqCommand {
             | Self::ResetOffsetByTime(ResetOffset { target, .. })
             | Self::GetBrokerConfig(target)
             | Self::DeleteExpiredCommitLog(DeleteExpired { target, .. }) => target.broker_addr.as_deref(),
-            Self::QueryMsgByKey(QueryByKey { scope, .. }) | Self::QueryMsgById(QueryById { scope, .. }) => {
+            Self::QueryMsgByKey(QueryByKey { scope, .. })
+            | Self::QueryMsgById(QueryById { scope, .. })
+            | Self::QueryMsgByUniqueKey(QueryByUniqueKey { query: QueryById { scope, .. }, .. }) => {
                 scope.local.as_deref()
             }
             Self::TopicStatus(_)
+            | Self::TopicClusterList(_)
+            | Self::PrintMsg(_)
+            | Self::PrintMsgByQueue(_)
+            | Self::ConsumeMessage(_)
+            | Self::SendMessage(_)
+            | Self::SkipAccumulatedMessage(_)
+            | Self::GetConsumerConfig(_)
+            | Self::ImportMetadata(_)
+            | Self::WipeWritePerm(_)
+            | Self::AddWritePerm(_)
             | Self::QueryMsgByOffset(_)
             | Self::ProducerConnection(_)
             | Self::ListGivenUpTransactions(_)
@@ -122,7 +189,13 @@ impl RocketMqCommand {
     }
 
     pub(crate) fn needs_name_servers(&self) -> bool {
-        matches!(self, Self::UpdateKvConfig(_) | Self::DeleteKvConfig(_))
+        matches!(
+            self,
+            Self::UpdateKvConfig(_)
+                | Self::DeleteKvConfig(_)
+                | Self::WipeWritePerm(_)
+                | Self::AddWritePerm(_)
+        )
     }
 }
 
@@ -158,6 +231,15 @@ pub(crate) struct UpdateTopic {
     /// Spread the message groups of a FIFO topic over several broker groups
     #[arg(long)]
     allow_several_broker_groups: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TopicList {
+    #[command(flatten)]
+    target: Target,
+    /// List the cluster and the consumer groups of each topic; also -c without a value
+    #[arg(long = "clusterModel")]
+    with_consumers: bool,
 }
 
 #[derive(Debug, Args)]
@@ -200,6 +282,10 @@ pub(crate) struct UpdateSubGroup {
     /// Allow broadcast consumers, which track their own offsets
     #[arg(short = 'd', long = "consumeBroadcastEnable")]
     broadcast_enable: Option<bool>,
+    /// Redelivery backoff in milliseconds: {"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[1000,5000]}} or
+    /// {"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000,"max":7200000,"multiplier":2}}
+    #[arg(short = 'p', long = "groupRetryPolicy", value_name = "JSON", value_parser = Backoff::parse)]
+    backoff: Option<Backoff>,
     /// Broker groups to create or update the group in; by default those that have it, or all for a new group or with -c
     #[arg(long = "broker-group", alias = "brokerName", value_delimiter = ',')]
     broker_groups: Vec<String>,
@@ -209,7 +295,10 @@ pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> Cli
     use RocketMqCommand as Command;
     match command {
         Command::UpdateTopic(update) => topics::run_create(&options, update.translate()?).await,
+        Command::TopicList(list) if list.with_consumers => listings::topic_consumers(&options).await,
         Command::TopicList(_) => topics::list(&options).await,
+        Command::UpdateTopicPerm(update) => permission::update_topic(&options, update).await,
+        Command::TopicClusterList(named) => listings::topic_cluster(&options, named).await,
         Command::TopicRoute(named) => {
             topics::route(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
@@ -217,6 +306,11 @@ pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> Cli
         Command::QueryMsgByOffset(query) => queues::by_offset(&options, query).await,
         Command::QueryMsgByKey(query) => query::by_key(&options, query).await,
         Command::QueryMsgById(query) => query::by_id(&options, query).await,
+        Command::QueryMsgByUniqueKey(query) => query::by_unique_key(&options, query).await,
+        Command::PrintMsg(arguments) => print::topic(&options, arguments).await,
+        Command::PrintMsgByQueue(arguments) => print::queue(&options, arguments).await,
+        Command::ConsumeMessage(arguments) => print::consume(&options, arguments).await,
+        Command::SendMessage(arguments) => send::run(&options, arguments).await,
         Command::DeleteTopic(named) => {
             topics::delete(&options, &NamedTopic { topic: named.topic, namespace: String::new() }).await
         }
@@ -224,6 +318,12 @@ pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> Cli
         Command::ConsumerConnection(arguments) => clients::consumers(&options, arguments).await,
         Command::ProducerConnection(arguments) => clients::producers(&options, arguments).await,
         Command::ResetOffsetByTime(arguments) => reset::run(&options, arguments).await,
+        Command::SkipAccumulatedMessage(skip) => reset::run(&options, skip.into()).await,
+        Command::GetConsumerConfig(named) => listings::consumer_config(&options, named).await,
+        Command::ExportMetadata(arguments) => export::run(&options, &arguments).await,
+        Command::ImportMetadata(arguments) => import::run(&options, &arguments).await,
+        Command::WipeWritePerm(named) => permission::set_writable(&options, named, false).await,
+        Command::AddWritePerm(named) => permission::set_writable(&options, named, true).await,
         Command::GetBrokerConfig(target) => retention::broker_configs(&options, &target).await,
         Command::DeleteExpiredCommitLog(expired) => retention::delete_expired(&options, expired).await,
         Command::ListGivenUpTransactions(list) => transactions::list_given_up(&options, list).await,
@@ -299,13 +399,14 @@ fn message_type(attributes: &str) -> CliResult<Option<u32>> {
 
 impl UpdateSubGroup {
     fn translate(self) -> CreateGroup {
+        let Backoff { delays_ms, exponential } = self.backoff.unwrap_or_default();
         CreateGroup {
             group: Some(self.group),
             from: None,
             ordered: self.orderly,
             max_attempts: self.retry_max_times.map(|times| times.saturating_add(1)),
-            retry_pauses: Vec::new(),
-            exponential_pauses: None,
+            retry_pauses: delays_ms.into_iter().map(Duration::from_millis).collect(),
+            exponential_pauses: exponential,
             from_latest: false,
             consume_enabled: self.consume_enable,
             broadcast: self.broadcast_enable,

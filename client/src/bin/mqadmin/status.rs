@@ -1,5 +1,8 @@
 //! `status`: shows the self-reported status of every member of every group.
 
+use std::time::Duration;
+
+use clap::Args;
 use mq_client::admin::{ClusterStatus, GroupView, MemberView};
 use serde_json::{Value, json};
 
@@ -7,7 +10,25 @@ use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::output;
 
-pub(crate) async fn run(options: &GlobalOptions) -> CliResult {
+#[derive(Debug, Args)]
+pub(crate) struct StatusArguments {
+    /// Repeat after this many seconds, until interrupted
+    #[arg(short = 'i', long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    interval: Option<u64>,
+}
+
+pub(crate) async fn run(options: &GlobalOptions, arguments: &StatusArguments) -> CliResult {
+    let Some(seconds) = arguments.interval else { return show(options).await };
+    loop {
+        match show(options).await {
+            Err(error) if error.may_pass() => output::note(format!("{}: {error}", error.prefix())),
+            result => result?,
+        }
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+    }
+}
+
+async fn show(options: &GlobalOptions) -> CliResult {
     let admin = options.admin()?;
     let status = admin.cluster_status().await?;
     let (problems, warnings) = (status.problems(), admin.node_warnings(&status).await);

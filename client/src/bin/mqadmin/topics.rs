@@ -14,7 +14,7 @@ use mq_protocol::{names, topic_type};
 use serde_json::json;
 
 use self::attributes::write_queues;
-pub(crate) use self::create::run as run_create;
+pub(crate) use self::create::{put, run as run_create};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::resources::{self, TOPIC};
@@ -22,7 +22,7 @@ use crate::survey::{BrokerGroups, Gaps, Survey};
 use crate::{output, tsv};
 
 /// The brokers' limit, repeated here so that a table is rejected before any of its rows is created.
-const QUEUES_MAX: u32 = 1_024;
+pub(crate) const QUEUES_MAX: u32 = 1_024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TopicCommand {

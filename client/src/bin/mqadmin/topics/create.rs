@@ -169,7 +169,7 @@ impl Planner {
 }
 
 /// Uses `PutTopic` where it is sufficient, because brokers of the first release have no `PlaceTopic`.
-async fn put(admin: &Admin, request: &PlaceTopicRequest) -> Result<bool, AdminError> {
+pub(crate) async fn put(admin: &Admin, request: &PlaceTopicRequest) -> Result<bool, AdminError> {
     if request.write_queues.is_some() || !request.placement.is_empty() {
         match admin.place_topic(request.clone()).await {
             // The method is not implemented. Such a broker group would not store a placement anyway.

@@ -1,0 +1,95 @@
+//! `exportMetadata`: writes the topics and consumer groups of a cluster to a file.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use mq_runtime::clock::SystemClock;
+use mq_runtime::random;
+use serde_json::json;
+
+use super::document::{Document, FORMAT, GroupEntry, TopicEntry, VERSION};
+use super::{Catalog, display};
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
+use crate::output;
+use crate::rocketmq::Target;
+use crate::survey::BrokerGroups;
+use crate::topics::attributes::is_derived;
+
+#[derive(Debug, Args)]
+pub(crate) struct Export {
+    #[command(flatten)]
+    pub(crate) target: Target,
+    /// Directory in which to write metadata.json, or `-` for standard output
+    #[arg(short = 'f', long = "filePath", value_name = "DIRECTORY", default_value = "/tmp/rocketmq/export")]
+    directory: PathBuf,
+    /// Export only the topics, to topic.json
+    #[arg(short = 't', long = "topic", conflicts_with = "only_consumer_groups")]
+    only_topics: bool,
+    /// Export only the consumer groups, to subscriptionGroup.json
+    #[arg(short = 'g', long = "subscriptionGroup")]
+    only_consumer_groups: bool,
+    /// Include retry and dead-letter topics
+    #[arg(short = 's', long = "specialTopic")]
+    derived_topics: bool,
+}
+
+pub(crate) async fn run(options: &GlobalOptions, export: &Export) -> CliResult {
+    let groups = BrokerGroups::list(options, &[]).await?;
+    let Catalog { mut topics, mut consumer_groups, .. } =
+        Catalog::read(&groups, "nothing was exported").await?;
+    topics
+        .retain(|(_, name), _| !export.only_consumer_groups && (export.derived_topics || !is_derived(name)));
+    consumer_groups.retain(|_, _| !export.only_topics);
+    for (name, copies) in &topics {
+        if copies.values().zip(copies.values().skip(1)).any(|(a, b)| a.message_type != b.message_type) {
+            output::warning(format!(
+                "the copies of topic {} differ in type; one type is exported",
+                display(name)
+            ));
+        }
+    }
+    let document = Document {
+        format: FORMAT.to_owned(),
+        version: VERSION,
+        exported_ms: SystemClock::wall_now_ms(),
+        topics: topics.into_iter().map(|(name, copies)| TopicEntry::new(name, &copies)).collect(),
+        consumer_groups: consumer_groups
+            .into_iter()
+            .map(|(name, copies)| GroupEntry::new(name, copies))
+            .collect(),
+    };
+    let to_stdout = export.directory == Path::new("-");
+    let text = match to_stdout && options.json {
+        true => serde_json::to_string(&document),
+        false => serde_json::to_string_pretty(&document),
+    };
+    let text = text.map_err(CliError::failed)?;
+    if to_stdout {
+        return output::line(text);
+    }
+    let path = export.directory.join(match (export.only_topics, export.only_consumer_groups) {
+        (true, _) => "topic.json",
+        (_, true) => "subscriptionGroup.json",
+        _ => "metadata.json",
+    });
+    let file = path.display().to_string();
+    replace(&export.directory, &path, &text).map_err(|error| CliError::failed(format!("{file}: {error}")))?;
+    let (topics, consumer_groups) = (document.topics.len(), document.consumer_groups.len());
+    if options.json {
+        return output::json(&json!({ "file": file, "topics": topics, "consumer_groups": consumer_groups }));
+    }
+    output::line(format!("exported {topics} topics and {consumer_groups} consumer groups to {file}"))
+}
+
+/// Writes a file atomically, so that a failure leaves the previous export.
+#[expect(clippy::disallowed_methods, reason = "the client does not depend on the store's file layer")]
+fn replace(directory: &Path, path: &Path, text: &str) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    let temporary = directory.join(format!(".{:016x}.tmp", random::u64()));
+    let mut file = OpenOptions::new().write(true).create_new(true).open(&temporary)?;
+    let written = writeln!(file, "{text}").and_then(|()| file.sync_all());
+    written.and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| drop(fs::remove_file(&temporary)))
+}

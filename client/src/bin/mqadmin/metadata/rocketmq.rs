@@ -1,0 +1,247 @@
+//! RocketMQ's `TopicConfig` and `SubscriptionGroupConfig`, as its `exportMetadata` and its brokers write them.
+
+use std::collections::BTreeSet;
+
+use mq_protocol::names::{self, Problem};
+use mq_protocol::v2::MessageType;
+use serde_json::Value;
+
+use super::backoff::Backoff;
+use super::fastjson::{Fields, scalar, shown};
+use super::{ConsumerGroup, Definitions, Exclusion, Item, Layout, Queues, Settings, Topic};
+use crate::topics::attributes::{READ, WRITE};
+use crate::topics::message_type;
+
+/// The permission bit of the topics that serve as templates for new ones.
+const INHERIT: u32 = 1;
+const DEFAULT_QUEUES: u32 = 16;
+/// The topic over which RocketMQ's proxies exchange heartbeats.
+const PROXY_TOPIC: &str = "DefaultHeartBeatSyncerTopic";
+
+/// The settings and attributes that RaftMQ lacks, with the values that describe what it does anyway.
+const FIXED: &[(&str, &[&str])] = &[
+    ("topicFilterType", &["single_tag"]),
+    ("topicSysFlag", &["0"]),
+    ("queue.type", &["simplecq"]),
+    ("cleanup.policy", &["delete"]),
+    ("reserve.time", &["-1"]),
+    ("lite.topic.expiration", &["-1"]),
+    ("retryQueueNums", &["1"]),
+    ("brokerId", &["0"]),
+    ("whichBrokerWhenConsumeSlowly", &["0", "1"]),
+    ("notifyConsumerIdsChangedEnable", &["true"]),
+    ("groupSysFlag", &["0"]),
+    ("subscriptionDataSet", &["[]"]),
+    ("priority.factor", &["100"]),
+];
+/// Settings that RocketMQ's broker stores but does not use.
+const UNUSED: [&str; 2] = ["consumeFromMinEnable", "consumeTimeoutMinute"];
+/// Tables that have no equivalent.
+const UNSUPPORTED_TABLES: [(&str, &str); 3] = [
+    ("forbiddenTable", "its groups may read the topics that it forbids; deny them with createAcl"),
+    ("topicQueueMappingInfoMap", "static topics become ordinary topics"),
+    ("topicQueueMappingDetailMap", "static topics become ordinary topics"),
+];
+
+pub(super) fn read(root: &Value) -> Result<Definitions, String> {
+    let mut found = Definitions::default();
+    if let Some(list) = root.as_array() {
+        return read_list(root, list);
+    }
+    let mut top = Fields::new(root, root)?;
+    let (topics, groups) = (top.object("topicConfigTable")?, top.object("subscriptionGroupTable")?);
+    if topics.is_none() && groups.is_none() {
+        return Err(
+            "not a metadata file: it has no format, topicConfigTable or subscriptionGroupTable".to_owned()
+        );
+    }
+    // Only the export of a cluster has this key, and it adds up the queues of all brokers.
+    let is_total = top.take("exportTime").is_some();
+    let layout = if is_total { Layout::Total } else { Layout::PerBroker };
+    let topics: Vec<_> = topics.into_iter().flat_map(Fields::rest).collect();
+    let own = broker_topics(root, &topics);
+    for (name, value) in topics {
+        found.topics.push(item(name, |notes| match own.contains(name) {
+            true => Err(Exclusion::Skipped("a RocketMQ broker's own topic".to_owned())),
+            false => topic(name, Fields::new(root, value)?, layout, notes),
+        }));
+    }
+    for (name, value) in groups.into_iter().flat_map(Fields::rest) {
+        found
+            .consumer_groups
+            .push(item(name, |notes| consumer_group(name, Fields::new(root, value)?, notes)));
+    }
+    if is_total {
+        // The sum is above the default in nearly every group, and does not tell whether anybody set it.
+        let is_sum = |note: &mut String| note.starts_with("retryQueueNums ");
+        let sums: usize =
+            found.consumer_groups.iter_mut().map(|item| item.notes.extract_if(.., is_sum).count()).sum();
+        if sums > 0 {
+            found.warnings.push(
+                "retryQueueNums is not supported: a retry topic has one queue in each broker group"
+                    .to_owned(),
+            );
+        }
+    }
+    for (key, effect) in UNSUPPORTED_TABLES {
+        if top.take(key).and_then(Value::as_object).is_some_and(|table| !table.is_empty()) {
+            found.warnings.push(format!("{key} is not supported: {effect}"));
+        }
+    }
+    Ok(found)
+}
+
+/// Reads the input of `updateTopicList` or `updateSubGroupList`.
+fn read_list(root: &Value, list: &[Value]) -> Result<Definitions, String> {
+    let mut found = Definitions::default();
+    for (number, value) in (1..).zip(list) {
+        let at = |error: String| format!("entry {number}: {error}");
+        let mut fields = Fields::new(root, value).map_err(at)?;
+        if let Some(name) = fields.text("topicName").map_err(at)? {
+            found.topics.push(item(name, |notes| topic(name, fields, Layout::PerBroker, notes)));
+        } else if let Some(name) = fields.text("groupName").map_err(at)? {
+            found.consumer_groups.push(item(name, |notes| consumer_group(name, fields, notes)));
+        } else {
+            return Err(at("it has no topicName or groupName".to_owned()));
+        }
+    }
+    Ok(found)
+}
+
+/// RocketMQ's namespaces are prefixes of ordinary names.
+fn item<T>(name: &str, read: impl FnOnce(&mut Vec<String>) -> Result<T, Exclusion>) -> Item<T> {
+    let mut notes = Vec::new();
+    let definition = read(&mut notes);
+    Item { name: (String::new(), name.to_owned()), definition, notes }
+}
+
+/// Returns the topics that a broker names after itself and its cluster. Only its own file lists them, along with the
+/// reserved topics.
+fn broker_topics<'a>(root: &Value, topics: &[(&'a str, &Value)]) -> BTreeSet<&'a str> {
+    let all: BTreeSet<_> = topics.iter().map(|(name, _)| *name).collect();
+    let mut own = BTreeSet::new();
+    if !all.iter().any(|name| is_reserved(names::topic(name))) {
+        return own;
+    }
+    for &(name, value) in topics {
+        let number = |key| Fields::new(root, value).ok()?.number::<u32>(key).ok()?;
+        let reply = all.get(format!("{name}_REPLY_TOPIC").as_str());
+        let is_template = number("perm").is_some_and(|perm| perm & INHERIT != 0);
+        if is_template && (reply.is_some() || number("writeQueueNums") == Some(1)) {
+            own.extend(reply.copied().into_iter().chain([name]));
+        }
+    }
+    own
+}
+
+fn is_reserved(checked: Result<(), names::Invalid>) -> bool {
+    checked.is_err_and(|error| matches!(error.problem, Problem::Reserved))
+}
+
+fn topic(
+    name: &str,
+    mut fields: Fields<'_>,
+    layout: fn(Queues) -> Layout,
+    notes: &mut Vec<String>,
+) -> Result<Topic, Exclusion> {
+    // Clients send to the trace topic themselves.
+    let is_internal = (name.starts_with("RMQ_SYS_") && name != names::TRACE_TOPIC) || name == PROXY_TOPIC;
+    if is_internal || is_reserved(names::topic(name)) {
+        return Err(Exclusion::Skipped("a system topic".to_owned()));
+    }
+    check_name(name, "topicName", &mut fields)?;
+    let queues = queues(&mut fields, notes)?;
+    let mut kind = fields.boolean("order")?.filter(|order| *order).map(|_| MessageType::Fifo as u32);
+    for (key, value) in attributes(&mut fields)?.chain(fields.rest()) {
+        match value.as_str().map(str::trim).filter(|_| key.eq_ignore_ascii_case("message.type")) {
+            Some(name) if name.eq_ignore_ascii_case("UNSPECIFIED") => {}
+            Some(name) => {
+                let named = message_type(name).map_err(|error| format!("message.type: {error}"))?;
+                if kind.replace(named).is_some() && !mq_protocol::topic_type::takes_fifo(named) {
+                    notes.push(format!("order = true is not supported for a {name} topic"));
+                }
+            }
+            None => note_unsupported(key, value, notes),
+        }
+    }
+    if kind == Some(MessageType::Lite as u32) {
+        return Err(Exclusion::Invalid("LITE topics are not supported".to_owned()));
+    }
+    Ok(Topic { message_type: kind, layout: layout(queues) })
+}
+
+/// Returns queues that RaftMQ can have: at least one, and no write queue that is not read.
+fn queues(fields: &mut Fields<'_>, notes: &mut Vec<String>) -> Result<Queues, String> {
+    let read = fields.number("readQueueNums")?.unwrap_or(DEFAULT_QUEUES);
+    let write = fields.number("writeQueueNums")?.unwrap_or(DEFAULT_QUEUES);
+    let perm: u32 = fields.number("perm")?.unwrap_or(READ | WRITE);
+    let mut permission = perm & (READ | WRITE);
+    if perm > 15 {
+        return Err(format!("perm must be 0 to 15, got {perm}"));
+    } else if permission != perm {
+        notes.push(format!("perm {perm} becomes {permission}: only the read and write bits are supported"));
+    }
+    for (count, bit, key, access) in
+        [(read, READ, "readQueueNums", "read"), (write, WRITE, "writeQueueNums", "write")]
+    {
+        if count == 0 {
+            permission &= !bit;
+            notes.push(format!("{key} 0 becomes a topic without {access} permission"));
+        }
+    }
+    if (1..write).contains(&read) {
+        notes.push(format!("readQueueNums {read} becomes {write}: every write queue is read"));
+    }
+    let read = read.max(write).max(1);
+    Ok(Queues { read, write: if write == 0 { read } else { write }, permission })
+}
+
+fn consumer_group(
+    name: &str,
+    mut fields: Fields<'_>,
+    notes: &mut Vec<String>,
+) -> Result<ConsumerGroup, Exclusion> {
+    if is_reserved(names::group(name)) || name.strip_prefix("CID_") == Some(PROXY_TOPIC) {
+        return Err(Exclusion::Skipped("a system group".to_owned()));
+    }
+    check_name(name, "groupName", &mut fields)?;
+    let policy = fields.object("groupRetryPolicy")?.map(|policy| Backoff::from_policy(policy)?.checked());
+    let Backoff { delays_ms, exponential } = policy.transpose()?.unwrap_or_default();
+    let settings = Settings {
+        ordered: fields.boolean("consumeMessageOrderly")?,
+        max_attempts: fields.number::<u32>("retryMaxTimes")?.map(|retries| retries.saturating_add(1)),
+        consume_enabled: fields.boolean("consumeEnable")?,
+        broadcast_enabled: fields.boolean("consumeBroadcastEnable")?,
+        retry_pauses_ms: delays_ms,
+        exponential,
+        ..Settings::default()
+    };
+    attributes(&mut fields)?
+        .chain(fields.rest())
+        .for_each(|(key, value)| note_unsupported(key, value, notes));
+    Ok(ConsumerGroup::Everywhere(settings))
+}
+
+fn check_name(name: &str, key: &str, fields: &mut Fields<'_>) -> Result<(), String> {
+    match fields.text(key)? {
+        Some(other) if other != name => Err(format!("its {key} is {}", shown(&other.into()))),
+        _ => Ok(()),
+    }
+}
+
+/// The input of an update has a `+` before each key.
+fn attributes<'a>(
+    fields: &mut Fields<'a>,
+) -> Result<impl Iterator<Item = (&'a str, &'a Value)> + use<'a>, String> {
+    let all = fields.object("attributes")?.into_iter().flat_map(Fields::rest);
+    Ok(all.map(|(key, value)| (key.trim_start_matches('+'), value)))
+}
+
+fn note_unsupported(key: &str, value: &Value, notes: &mut Vec<String>) {
+    let is_default = |(name, values): &(&str, &[&str])| {
+        name.eq_ignore_ascii_case(key) && values.contains(&scalar(value).as_str())
+    };
+    if !FIXED.iter().any(is_default) && !UNUSED.iter().any(|name| name.eq_ignore_ascii_case(key)) {
+        notes.push(format!("{key} = {} is not supported", shown(value)));
+    }
+}

@@ -1,0 +1,86 @@
+//! `updateTopicPerm`, `wipeWritePerm` and `addWritePerm`.
+
+use clap::Args;
+use mq_client::admin::KvChange;
+use mq_protocol::cluster::{PutTopicRequest, TopicInfo};
+use serde_json::json;
+
+use super::Target;
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
+use crate::resources::{self, Plan, Step, TOPIC};
+use crate::survey::{BrokerGroups, Survey};
+use crate::{output, topics};
+
+/// The key-value namespace of the broker groups that routes show as read-only to remoting clients.
+const READ_ONLY_GROUPS: &str = "REMOTING_READ_ONLY";
+
+#[derive(Debug, Args)]
+pub(crate) struct UpdateTopicPerm {
+    #[command(flatten)]
+    pub(super) target: Target,
+    /// Topic name
+    #[arg(short = 't', long)]
+    topic: String,
+    /// Namespace of the topic
+    #[arg(long, default_value = "")]
+    namespace: String,
+    /// Permission: 2 = write, 4 = read, 6 = both
+    #[arg(short = 'p', long)]
+    perm: u32,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NamedBrokerGroup {
+    /// Broker group
+    #[arg(short = 'b', long = "brokerName", alias = "broker-group")]
+    broker_group: String,
+}
+
+/// Changes the existing copies of a topic, and creates none.
+pub(super) async fn update_topic(options: &GlobalOptions, arguments: UpdateTopicPerm) -> CliResult {
+    let UpdateTopicPerm { topic: name, namespace, perm, .. } = arguments;
+    let groups = BrokerGroups::list(options, &[]).await?;
+    let survey =
+        topics::copies(&groups, &namespace, &name).await.for_topic(&groups.admin, &namespace, &name).await;
+    let Survey { found, gaps, .. } = survey.require_any()?;
+    if found.is_empty() {
+        return Err(CliError::not_found(format!("topic {name} does not exist")));
+    }
+    let step = |(group, TopicInfo { namespace, name, .. }): (String, TopicInfo)| Step {
+        broker_group: group.clone(),
+        creates: false,
+        request: PutTopicRequest { group, namespace, name, permission: Some(perm), ..Default::default() },
+    };
+    let plan = Plan { name, steps: found.into_iter().map(step).collect(), gaps };
+    resources::apply(options, TOPIC, &[plan], async |request| groups.admin.put_topic(request.clone()).await)
+        .await
+}
+
+/// Makes the change that the name servers make for RocketMQ's own tool, so that either tool can undo it.
+pub(super) async fn set_writable(
+    options: &GlobalOptions,
+    named: NamedBrokerGroup,
+    writable: bool,
+) -> CliResult {
+    let name = named.broker_group;
+    let admin = BrokerGroups::list(options, std::slice::from_ref(&name)).await?.admin;
+    let change = match writable {
+        true => admin.delete_kv(READ_ONLY_GROUPS, &name, None).await?,
+        false => admin.put_kv(READ_ONLY_GROUPS, &name, "true", Some(0)).await?,
+    };
+    if !writable {
+        output::warning(format!(
+            "gRPC and Rust clients still send to {name}; `mqadmin broker-group drain` stops them"
+        ));
+    }
+    let changed = matches!(change, KvChange::Done { changed: true, .. });
+    if options.json {
+        return output::json(&json!({ "broker_group": name, "writable": writable, "changed": changed }));
+    }
+    let state = if writable { "writable" } else { "read-only" };
+    output::line(format!(
+        "{name} is {} {state} for remoting clients",
+        if changed { "now" } else { "already" }
+    ))
+}

@@ -1,0 +1,197 @@
+//! Export and import of metadata, and the `mqadmin` commands that have RocketMQ's names.
+
+use std::path::{Path, PathBuf};
+
+use mq_tests::{Cluster, CommandExt, wait_until, write};
+use serde_json::{Value, json};
+
+use crate::array;
+
+/// In the form of `exportMetadata -c` for two brokers, with a topic and a group each of RocketMQ 4 and 5.
+const ROCKETMQ_EXPORT: &str = r#"{
+	"exportTime":1798372008067,
+	"topicConfigTable":{
+		"old":{"order":false,"perm":6,"readQueueNums":16,"topicFilterType":"SINGLE_TAG","topicName":"old","topicSysFlag":0,"writeQueueNums":8},
+		"pay":{"attributes":{"cleanup.policy":"COMPACTION","message.type":"FIFO"},"perm":6,"readQueueNums":4,"topicName":"pay","writeQueueNums":4}
+	},
+	"subscriptionGroupTable":{
+		"four":{"brokerId":0,"consumeBroadcastEnable":false,"consumeEnable":true,"groupName":"four","retryMaxTimes":5,"retryQueueNums":2},
+		"five":{"consumeMessageOrderly":true,"groupName":"five","groupRetryPolicy":{"exponentialRetryPolicy":{"initial":1000,"max":60000,"multiplier":3},"type":"EXPONENTIAL"}}
+	}
+}"#;
+
+/// In the form of a broker's `topics.json`.
+const BROKER_TOPICS: &str = r#"{
+	"dataVersion":{"counter":3,"timestamp":1798372008067},
+	"topicConfigTable":{
+		"TBW102":{"perm":7,"readQueueNums":8,"writeQueueNums":8},
+		"Prod":{"perm":7,"readQueueNums":16,"writeQueueNums":16},
+		"Prod_REPLY_TOPIC":{"perm":6,"readQueueNums":1,"writeQueueNums":1},
+		"broker-7":{"perm":7,"readQueueNums":1,"writeQueueNums":1},
+		"%RETRY%four":{"perm":6,"readQueueNums":1,"writeQueueNums":1},
+		"late-a":{"attributes":{"message.type":"DELAY"},"perm":6,"readQueueNums":3,"writeQueueNums":3},
+		"late-b":{"attributes":{"$ref":"$.topicConfigTable.late\\-a.attributes"},"perm":6,"readQueueNums":3,"writeQueueNums":0}
+	},
+	"topicQueueMappingInfoMap":{"s":{"currIdMap":{0:0}}}
+}"#;
+
+#[test]
+fn metadata_and_rocketmq_commands() {
+    let cluster = Cluster::builder().broker_groups(&["a", "b"]).start();
+    check_round_trip(&cluster);
+    check_rocketmq_files(&cluster);
+    check_validation(&cluster);
+    check_message_commands(&cluster);
+    check_settings_commands(&cluster);
+}
+
+fn file(cluster: &Cluster, name: &str, text: &str) -> PathBuf {
+    let path = cluster.scratch(name);
+    write(&path, text);
+    path
+}
+
+/// Returns the result of each item.
+fn import(cluster: &Cluster, path: &Path, options: &str) -> Value {
+    let report = cluster.admin(&format!("importMetadata {options}")).arg(path).json();
+    let result = |item: &Value| (item["name"].as_str().expect("a name").to_owned(), item["result"].clone());
+    array(&report["items"]).iter().map(result).collect()
+}
+
+/// Returns the values of `keys` in each copy of a topic.
+fn copies(cluster: &Cluster, topic: &str, keys: &[&str]) -> Value {
+    let all = cluster.admin("topic list").json();
+    let own = array(&all).iter().filter(|copy| copy["topic"] == topic);
+    own.map(|copy| keys.iter().map(|key| copy[key].clone()).collect::<Value>()).collect()
+}
+
+/// Returns what the list commands show, without the ids that a cluster assigns.
+fn listings(cluster: &Cluster) -> [Value; 2] {
+    ["topic list", "group list"].map(|command| {
+        let mut rows = array(&cluster.admin(command).json()).to_vec();
+        for row in rows.iter_mut().filter_map(Value::as_object_mut) {
+            row.retain(|key, _| !["id", "incarnation"].contains(&key.as_str()));
+        }
+        rows.sort_by_key(Value::to_string);
+        rows.into()
+    })
+}
+
+fn check_round_trip(cluster: &Cluster) {
+    for command in [
+        "topic create -t spread --type FIFO --queues 2 --allow-several-broker-groups",
+        "topic create -t spread --namespace ns --type DELAY --broker-group b",
+        "updateTopic -t uneven -r 6 -w 3",
+        "topic create -t uneven --perm 4 --broker-group a",
+        "group create -g slow --ordered --max-attempts 3 --exponential-pauses 1s,1m,1.5 --from-latest --broadcast false",
+        "group create -g slow --namespace ns --consume-enabled false",
+        "group create -g slow --namespace ns --retry-pauses 2s,3s --broker-group a",
+    ] {
+        cluster.admin(command).run();
+    }
+    let (before, directory) = (listings(cluster), cluster.scratch("export"));
+    let summary = cluster.admin("exportMetadata -f").arg(&directory).json();
+    assert_eq!((&summary["topics"], &summary["consumer_groups"]), (&json!(3), &json!(2)));
+    for name in ["topic delete -t spread", "group delete -g slow"] {
+        cluster.admin(name).run();
+        cluster.admin(name).args(["--namespace", "ns"]).run();
+    }
+    cluster.admin("topic create -t uneven --perm 6 --queues 6").run();
+    let changed = listings(cluster);
+    cluster.admin("importMetadata --dry-run").arg(&directory).exits(0, "4 to create, 1 to update");
+    assert_eq!(listings(cluster), changed);
+    cluster.admin("importMetadata").arg(&directory).exits(0, "4 created, 1 updated");
+    assert_eq!(listings(cluster), before);
+    cluster.admin("importMetadata").arg(&directory).exits(0, "0 created, 0 updated, 5 unchanged");
+
+    let text = cluster.admin("exportMetadata -t -f -").run();
+    let other = file(cluster, "other.json", &text.replace("\"a\"", "\"x\"").replace("spread", "moved"));
+    cluster.admin("importMetadata").arg(&other).exits(2, "--map");
+    assert_eq!(import(cluster, &other, "--map x=b")["moved"], "created");
+    assert_eq!(copies(cluster, "moved", &["broker_group", "placement"]), json!([["b", ["b"]], ["b", []]]));
+}
+
+fn check_rocketmq_files(cluster: &Cluster) {
+    let path = file(cluster, "metadata.json", &format!("\u{feff}{}", ROCKETMQ_EXPORT.replace('\n', "\r\n")));
+    cluster.admin("importMetadata").arg(&path).exits(0, "cleanup.policy = \"COMPACTION\" is not supported");
+    let keys = ["type", "queues", "write_queues", "permission"];
+    assert_eq!(copies(cluster, "old", &keys), json!([["NORMAL", 8, 4, 6], ["NORMAL", 8, 4, 6]]));
+    assert_eq!(copies(cluster, "pay", &keys), json!([["FIFO", 4, 4, 6]]));
+    let [four, five] = ["four", "five"].map(|name| cluster.admin("getConsumerConfig -g").arg(name).json());
+    assert_eq!((&four[1]["max_attempts"], &four[1]["broadcast_enabled"]), (&json!(6), &json!(false)));
+    assert_eq!(five[0]["ordered"], true);
+    assert_eq!(five[0]["exponential_pauses"]["multiplier_percent"], 300);
+    cluster.admin("importMetadata").arg(&path).exits(0, "0 created, 0 updated, 4 unchanged");
+
+    let results = import(cluster, &file(cluster, "topics.json", BROKER_TOPICS), "");
+    let created = results.as_object().into_iter().flatten().filter(|(_, result)| *result != "skipped");
+    assert_eq!(created.map(|(name, _)| name).collect::<Vec<_>>(), ["late-a", "late-b"]);
+    assert_eq!(copies(cluster, "late-b", &keys), json!([["DELAY", 3, 3, 4], ["DELAY", 3, 3, 4]]));
+}
+
+fn check_validation(cluster: &Cluster) {
+    let before = listings(cluster);
+    for (entry, reason) in [
+        (json!({ "topicName": "a b" }), "character ' '"),
+        (json!({ "topicName": "wide", "readQueueNums": 1025 }), "the limit is 1024"),
+        (json!({ "topicName": "minus", "writeQueueNums": -1 }), "writeQueueNums must be"),
+        (json!({ "topicName": "valid", "perm": 4 }), "defined twice"),
+        (json!({ "topicName": "pay", "readQueueNums": 8, "writeQueueNums": 8 }), "--allow-reorder"),
+        (
+            json!({ "groupName": "g", "groupRetryPolicy": { "customizedRetryPolicy": { "next": [86_400_001] } } }),
+            "limit",
+        ),
+    ] {
+        let path = file(cluster, "list.json", &json!([{ "topicName": "valid" }, entry]).to_string());
+        cluster.admin("importMetadata").arg(path).exits(2, reason);
+    }
+    assert_eq!(listings(cluster), before);
+    let results = import(cluster, &cluster.scratch("list.json"), "--skip-invalid");
+    assert_eq!(results, json!({ "valid": "created", "g": "skipped" }));
+    cluster.admin("importMetadata").arg(file(cluster, "cut.json", &ROCKETMQ_EXPORT[..99])).exits(2, "line 4");
+}
+
+fn check_message_commands(cluster: &Cluster) {
+    let send = |options: &str| cluster.admin(&format!("sendMessage -t old -b b -i 1 {options}")).json();
+    let receipts = ["-p one -c red", "-p two -c blue -k k", "-p three --tags red"].map(send);
+    assert_eq!(receipts.each_ref().map(|receipt| receipt["offset"].as_u64()), [0, 1, 2].map(Some));
+    let print = |command: &str, key: &str| -> Vec<Value> {
+        let text = cluster.admin(command).arg("--json").run();
+        text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON")[key].clone()).collect()
+    };
+    assert_eq!(print("printMsg -t old -s red -c UTF-8", "body"), ["one", "three"]);
+    let second = print("printMsg -t old", "stored_ms").swap_remove(1);
+    assert_eq!(print(&format!("printMsg -t old -b {second} -e {second}"), "body"), ["two"]);
+    assert_eq!(print("consumeMessage -t old -b b -i 1 -o 1 -c 1", "body"), ["two"]);
+    assert_eq!(print("printMsgByQueue -t old -a b -i 1 -f true", "tags"), [json!({ "blue": 1, "red": 2 })]);
+    let [first, _, last] = receipts.each_ref().map(|receipt| receipt["message_id"].as_str().expect("an id"));
+    assert_eq!(print(&format!("queryMsgById -t old -i {first},{last}"), "").len(), 2);
+    cluster.admin(&format!("queryMsgByUniqueKey -t old -a -s {second} -i {last}")).exits(0, "three");
+    cluster.admin(&format!("queryMsgByUniqueKey -t old -s {second} -i {first}")).exits(3, "not found");
+
+    let skipped = cluster.admin("skipAccumulatedMessage -g four -t old").json();
+    assert_eq!(array(&skipped).iter().filter_map(|queue| queue["after"].as_u64()).sum::<u64>(), 3);
+    let topics = cluster.admin("topicList -c").json();
+    assert!(
+        array(&topics).iter().any(|row| row["topic"] == "old" && row["consumer_groups"] == json!(["four"]))
+    );
+}
+
+fn check_settings_commands(cluster: &Cluster) {
+    let name = cluster.admin("topicClusterList -t pay").run();
+    cluster.admin("updateTopicPerm -t pay -p 4 -c").arg(name.trim()).run();
+    assert_eq!(copies(cluster, "pay", &["type", "permission"]), json!([["FIFO", 4]]));
+    cluster.admin("updateTopicPerm -t absent -p 4").exits(3, "does not exist");
+    cluster.admin(r#"updatesubgroup -g five -q 1 -p {"customizedRetryPolicy":{"next":[7]}}"#).run();
+    assert_eq!(cluster.admin("getConsumerConfig -g five").json()[1]["retry_pauses_ms"], json!([7]));
+    cluster.admin("updateSubGroup -g five -q 2").exits(2, "-q 2 is not supported");
+    cluster.admin("electMaster -b 1").exits(2, "transferLeader");
+
+    cluster.admin("wipeWritePerm -b a").exits(0, "now read-only");
+    cluster.admin("kv get -s REMOTING_READ_ONLY -k a").exits(0, "true");
+    cluster.admin("addWritePerm -b a").exits(0, "now writable");
+    cluster.admin("kv get -s REMOTING_READ_ONLY -k a").exits(3, "key");
+
+    let watcher = cluster.spawn_admin(&mq_tests::bin_dir(), "watcher", "clusterList -i 1 --json");
+    wait_until("the status is printed twice", || watcher.stdout().lines().count() >= 2);
+}
