@@ -8,6 +8,7 @@ mod deploy;
 mod group_outage;
 mod membership;
 mod messages;
+mod metadata;
 mod mqadmin;
 mod name_servers;
 mod noise;

@@ -19,6 +19,7 @@ mod join;
 mod kv;
 mod members;
 mod messages;
+mod metadata;
 mod options;
 mod output;
 mod printable;
@@ -69,7 +70,7 @@ struct Cli {
 enum Command {
     /// Show the role, term, log indexes and lag of every node; exits with 10 if the cluster is unhealthy
     #[command(visible_aliases = ["cluster", "clusterList"])]
-    Status,
+    Status(status::StatusArguments),
     /// Manage topics
     #[command(subcommand)]
     Topic(topics::TopicCommand),
@@ -127,8 +128,10 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
-    let outcome = options::check_repeated_options(Cli::command()).and_then(|()| run(cli));
+    let outcome = rocketmq::translate(&Cli::command(), std::env::args_os()).and_then(|arguments| {
+        let cli = Cli::parse_from(&arguments);
+        options::check_repeated_options(Cli::command(), &arguments).and_then(|()| run(cli))
+    });
     if let Err(failure) = &outcome {
         eprintln!("{}: {failure}", failure.prefix());
     }
@@ -193,7 +196,7 @@ async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliRes
 async fn dispatch(cli: Cli) -> CliResult {
     let options = select_servers(cli.options, &cli.command).await?;
     match cli.command {
-        Command::Status => status::run(&options).await,
+        Command::Status(arguments) => status::run(&options, &arguments).await,
         Command::Topic(command) => topics::run(&options, command).await,
         Command::Group(command) => groups::run(&options, command).await,
         Command::BrokerGroup(command) => broker_group::run(&options, command).await,
