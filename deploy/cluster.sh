@@ -566,7 +566,7 @@ command_restart() {
 # Prints the nodes named like LETTER that lead a group.
 # Columns of `mqadmin status`, two blanks or more apart: GROUP NODE STATE TERM LAST COMMITTED APPLIED LAG ROLE ...
 leader_among() {
-  mqadmin status 2>/dev/null | awk -F '  +' -v letter="$1" 'NR > 1 && substr($2, 1, 1) == letter && $9 != "witness" && $3 ~ /\*/ { print $2 }'
+  { mqadmin status 2>/dev/null || true; } | awk -F '  +' -v letter="$1" 'NR > 1 && substr($2, 1, 1) == letter && $9 != "witness" && $3 ~ /\*/ { print $2 }'
 }
 
 # Prints a node's HTTP response to /restartz.

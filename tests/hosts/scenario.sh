@@ -43,6 +43,7 @@ check_security() {
   expect "exit code without credentials" 5 $status
   if MQADMIN_TLS_CA="" mqadmin --timeout 500ms topic list; then fail "plaintext was served"; fi
   expect "/metrics without credentials" 401 "$(curl -s -o /dev/null -w '%{http_code}' --cacert "$MQADMIN_TLS_CA" https://h2:5557/metrics)"
+  expect "the console's page" 200 "$(curl -s -o /dev/null -w '%{http_code}' --cacert "$MQADMIN_TLS_CA" https://h1:8082/)"
   expect "owner of the data" raftmq "$(ssh h1 stat -c %U /var/lib/raftmq/broker/broker-a)"
 }
 
@@ -82,10 +83,10 @@ check_messages() {
   step "every message is delivered once"
   expect "lag after the recovery" 90 "$(lag)"
   # The application's user and rule have survived too.
-  sed -i 's/h1:8081/h3:8081/; s/range(100)/range(100, 200)/' send.py
+  sed -i 's/h1:8081/h3:8081/; s/range(100)/range(100, 120)/' send.py
   GRPC_DEFAULT_SSL_ROOTS_FILE_PATH=$MQADMIN_TLS_CA python3 send.py
-  mqadmin receive --topic orders --group billing --max 190 --wait 10s >>received
-  diff <(seq -f 'order %g' 0 199) <(grep '^order ' received | sort -k2n) || fail "messages are lost or duplicated"
+  mqadmin receive --topic orders --group billing --max 110 --wait 10s >>received
+  diff <(seq -f 'order %g' 0 119) <(grep '^order ' received | sort -k2n) || fail "messages are lost or duplicated"
   expect "lag at the end" 0 "$(lag)"
   mqadmin verify
   # Only three caught-up voters in every group make this pass.

@@ -41,6 +41,8 @@ pub(super) fn broker(plan: &Plan, node: &str) -> String {
         tables.push(format!("[[remoting.port]]\ngroup = \"{name}\"\nlisten = \"{}\"\n", listen(plan, port)));
     }
     tables.push(tail(plan));
+    // Without access control, the console would let any browser that reaches it change the cluster.
+    tables.extend(plan.secure.then(|| "[console]\nenabled = true\n".to_owned()));
     tables.join("\n")
 }
 
