@@ -17,7 +17,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
 fn messages_are_inspected_and_redriven() {
-    let cluster = Cluster::builder().three_groups().secure().start();
+    let cluster = Cluster::builder().three_groups().secure().set("limits.invisible_ms_min", "1000").start();
     std::thread::scope(|scope| {
         for check in [lag, stored_messages, redrive, ordered_messages, pending_messages] {
             let cluster = &cluster;
@@ -94,7 +94,10 @@ fn stored_messages(cluster: &Cluster) {
     let time = &lines(&tail("--last 3"))[0]["stored_ms"];
     assert_eq!(numbers(&tail(&format!("--from {time}"))), [10, 11, 12]);
     assert_eq!(numbers(&tail("--from 1h --max 2")), [1, 2]);
-    cluster.admin("send -t stored").write_stdin(&b"\x1b[2J\xff\xc2\x9b\n"[..]).run();
+    block_on(async {
+        let producer = cluster.client().build().expect("a client").producer().build().expect("a producer");
+        producer.send(Message::new("stored", &b"\x1b[2J\xff\xc2\x9b"[..])).await.expect("stored");
+    });
     cluster.admin("tail -t stored --no-follow --last 1").exits(0, r"\u{1b}[2J\xff\u{9b}");
     assert_eq!(lines(&tail("--last 1"))[0]["body_hex"], "1b5b324affc29b");
     cluster.admin("tail -t absent").exits(3, "absent");

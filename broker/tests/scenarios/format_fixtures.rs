@@ -114,7 +114,8 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
 async fn check(level: u32, deleted: &[&str]) {
     let _permit = test_permit().await;
     let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, SERVER);
-    let kinds = [KINDS, if level >= 4 { REMOTING_KINDS } else { &[] }].concat();
+    let added = [(4, REMOTING_KINDS), (7, &["settings"])].into_iter().filter(|(since, _)| level >= *since);
+    let kinds: Vec<_> = KINDS.iter().chain(added.flat_map(|(_, kinds)| kinds)).copied().collect();
     archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, &kinds);
     let config = config(dir.path());
     for name in deleted {
@@ -195,6 +196,16 @@ async fn level_4_state_is_preserved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_4_queues_and_index_are_rebuilt_from_the_log() {
     check(4, &["consumequeue", "index"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_7_state_is_preserved() {
+    check(7, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_7_queues_and_index_are_rebuilt_from_the_log() {
+    check(7, &["consumequeue", "index"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

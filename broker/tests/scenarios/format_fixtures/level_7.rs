@@ -1,7 +1,11 @@
 //! State that needs feature level 7: redriven dead letters and settings changed at run time.
 
 use mq_protocol::cluster::message_admin_client::MessageAdminClient;
-use mq_protocol::cluster::{ListDeadLettersRequest, PutSubscriptionGroupRequest, RedriveDeadLettersRequest};
+use mq_protocol::cluster::settings_admin_client::SettingsAdminClient;
+use mq_protocol::cluster::{
+    ListDeadLettersRequest, PutSubscriptionGroupRequest, RedriveDeadLettersRequest, Setting,
+    UpdateSettingsRequest,
+};
 use mq_protocol::v2::{self, MessageType};
 use tonic::transport::Channel;
 
@@ -33,6 +37,12 @@ pub async fn write(phase: &Phase) {
         assert_eq!(code(&response.expect("ForwardMessageToDeadLetterQueue").into_inner().status), OK);
     }
     redrive(phase, &["a", "b", "d"]).await;
+    for value in [Some("2h"), None, Some("1h")] {
+        let setting = Setting { key: "retention.wait_for_member_s".into(), value: value.map(Into::into) };
+        let request = UpdateSettingsRequest { settings: vec![setting], ..Default::default() };
+        let response = SettingsAdminClient::new(connect(&phase.api_address)).update_settings(request).await;
+        assert_ok(response.expect("UpdateSettings").into_inner().result);
+    }
 }
 
 pub async fn check(phase: &Phase) {
