@@ -33,8 +33,10 @@ for set in "$@"; do
     pod=$set-$ordinal
     wait_until_restartable "$pod" "${PROBE_PORT[$set]}"
     kube delete pod "$pod" --timeout "${WAIT}s"
-    # The new pod passes once it has rejoined its groups, so a broken image or setting stops the restart here.
+    # A broken image or setting stops the restart here.
     wait_until_restartable "$pod" "${PROBE_PORT[$set]}"
     echo "restarted $pod"
   done
+  # /restartz judges the other members, so only another pod knows that the last one has caught up.
+  wait_until_restartable "$set-$((replicas - 1))" "${PROBE_PORT[$set]}"
 done

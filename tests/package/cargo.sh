@@ -30,5 +30,5 @@ cd "$work"
 # The installed programs must not need their sources.
 for dir in "$top" "${CARGO_HOME:-$HOME/.cargo}/git"; do mount -t tmpfs tmpfs "$dir"; done
 write_settings "$work" "$work/data"
-PATH=$installed/bin:$PATH RUST_LOG=error with_servers from_path round_trip
+PATH=$installed/bin:$PATH MQ_LOG=error with_servers from_path round_trip
 echo "install: cargo package and cargo install passed"

@@ -104,7 +104,7 @@ for dir in "$bin" "$top" "${XDG_CACHE_HOME:-$HOME/.cache}/raftmq"; do
   if [ -d "$dir" ]; then mount -t tmpfs tmpfs "$dir"; fi
 done
 unset LD_LIBRARY_PATH
-export RUST_LOG=error
+export MQ_LOG=error
 test_tarball
 test_deb
 echo "package: the tarball and the Debian package passed"
