@@ -5,12 +5,18 @@ metadata:
   name: raftmq
   namespace: raftmq
 spec:
+  # The alert rules expect job="raftmq".
+  jobLabel: app.kubernetes.io/name
   selector:
     matchLabels: { app.kubernetes.io/name: raftmq }
   endpoints:
     - port: metrics
       scheme: https
       interval: 15s
+      # The rocketmq_* metrics have their own label `cluster`. The relabeling gives it to all others.
+      honorLabels: true
+      relabelings:
+        - { targetLabel: cluster, replacement: DefaultCluster }
       basicAuth:
         username: { name: raftmq-metrics, key: username }
         password: { name: raftmq-metrics, key: password }

@@ -63,7 +63,6 @@ add_completions
 install -m 755 "$here/install.sh" "$tree"
 install -m 755 "$here/prepare-host" "$tree/lib/raftmq"
 install -m 644 "$here"/systemd/*.service "$tree/lib/systemd/system"
-cp -R --no-preserve=mode "$here/examples" "$tree/share/raftmq"
-if [ -d "$top/deploy/monitoring" ]; then cp -R --no-preserve=mode "$top/deploy/monitoring" "$tree/share/raftmq"; fi
+cp -R --no-preserve=mode "$here/examples" "$top/deploy/monitoring" "$tree/share/raftmq"
 cp -R --no-preserve=mode "$top"/{README.md,CHANGELOG.md,LICENSE,NOTICE,docs} "$doc"
 python3 -B "$here/crate_licenses.py" "$top/Cargo.toml" >"$doc/licenses/rust-crates.txt"

@@ -54,6 +54,7 @@ test_tarball() {
 test_installed_files() {
   local program server file
   verify_units /usr
+  ls /usr/share/raftmq/monitoring/{alerts.yml,dashboard.json}
   completes mqadmin stat status
   completes mqbroker de dev
   completes mqnamesrv du dump
