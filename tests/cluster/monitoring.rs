@@ -9,7 +9,7 @@ use mq_client::{Client, FilterExpression, Message, Resolution};
 use mq_remoting::{Frame, request, response};
 use mq_tests::{Cluster, CommandExt, block_on, command, repository, wait_until};
 
-use self::prometheus::Prometheus;
+use self::prometheus::{Prometheus, program};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const BILLING: &str = r#"{consumer_group="billing",topic="orders"}"#;
@@ -18,8 +18,8 @@ const LEGACY: &str = r#"{consumer_group="legacy",topic="invoices"}"#;
 #[test]
 fn alert_rules_pass_their_unit_tests() {
     let directory = repository().join("deploy/monitoring");
-    command("promtool", "check rules --lint-fatal alerts.yml").current_dir(&directory).run();
-    command("promtool", "test rules alerts_test.yml").current_dir(&directory).run();
+    command(program("promtool"), "check rules --lint-fatal alerts.yml").current_dir(&directory).run();
+    command(program("promtool"), "test rules alerts_test.yml").current_dir(&directory).run();
 }
 
 #[test]

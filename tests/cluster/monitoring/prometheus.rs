@@ -3,11 +3,20 @@
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use mq_tests::{Background, Cluster, CommandExt, TIMEOUT, read, repository, wait_until, write};
+use mq_tests::{Background, Cluster, CommandExt, TIMEOUT, command, read, repository, wait_until, write};
 use serde_json::Value;
+
+/// Returns `prometheus` or `promtool` as unpacked by `deploy/setup.sh`, or else the name to find in `PATH`.
+pub fn program(name: &str) -> PathBuf {
+    let script = r#". deploy/build-env.sh; echo -n "$RAFTMQ_CACHE/prometheus""#;
+    let unpacked =
+        PathBuf::from(command("bash", "-c").arg(script).current_dir(repository()).run()).join(name);
+    if unpacked.exists() { unpacked } else { name.into() }
+}
 
 pub struct Prometheus {
     address: String,
@@ -36,7 +45,7 @@ impl Prometheus {
         assert!(!text.contains(".example"), "a target is not a node of this cluster:\n{text}");
         write(&config, &text);
         let address = cluster.spare_address(0);
-        let mut command = Command::new("prometheus");
+        let mut command = Command::new(program("prometheus"));
         command.arg("--config.file").arg(config).arg("--storage.tsdb.path").arg(cluster.scratch("tsdb"));
         command.args(["--web.listen-address", &address]);
         Self { address, _process: Background::spawn(&mut command, &cluster.scratch("prometheus")) }
