@@ -76,8 +76,6 @@ find_test_packages() {
   have strace || need strace
   compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || need libfaketime
   have chromium || have chromium-browser || need chromium
-  # The test of deploy/monitoring. The package includes promtool.
-  { have prometheus && have promtool; } || need prometheus
   # The official clients. Debian's Go is too old for the Go client.
   have go || fail "no go; the tests need Go 1.26 or newer, from https://go.dev/dl"
   have node || need nodejs
@@ -109,7 +107,27 @@ set_up_rocksdb() {
   fi
 }
 
+# Unpacks Debian's Prometheus into the cache, because installing the package would start a system service.
+set_up_prometheus() {
+  local target=$RAFTMQ_CACHE/prometheus work package
+  if [ -d "$target" ] || { have prometheus && have promtool; }; then return; fi
+  if $check_only; then fail "Prometheus is missing; run make setup"; fi
+  have apt-get || fail "no prometheus or promtool; install both from https://prometheus.io/download"
+  echo "setup    unpacking Prometheus"
+  mkdir -p "$RAFTMQ_CACHE"
+  work=$(mktemp -d "$target.XXXXXX")
+  # Later Debian releases have promtool in a package of its own.
+  for package in prometheus promtool; do
+    [ ! -e "$work/root/usr/bin/$package" ] || continue
+    (cd "$work" && apt-get download -qq "$package" 2>log && dpkg-deb --extract "$package"_*.deb root) ||
+      { cat "$work/log" >&2; rm -r "$work"; fail "failed to download $package; run apt-get update"; }
+  done
+  mv "$work/root/usr/bin" "$target"
+  rm -r "$work"
+}
+
 set_up_test_tools() {
+  set_up_prometheus
   # .crates.toml is the mark of `cargo install`.
   if ! cmp -s "$RAFTMQ_LOCKS/cargo-nextest.lock" "$RAFTMQ_NEXTEST/verified.lock" && [ ! -s "$RAFTMQ_NEXTEST/.crates.toml" ]; then
     if $check_only; then fail "cargo-nextest is missing; run make setup"; fi

@@ -197,6 +197,8 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
         security.get_or_init(|| tls.clients().clone());
     });
     let mut broker = start.await.map_err(NotStarted::Start)?;
+    let (version, client, api) = (env!("CARGO_PKG_VERSION"), broker.client_address(), broker.api_address());
+    tracing::info!(version, cluster = config.cluster, node = config.node, %client, %api, "broker started");
     for warning in config.membership_warnings(&broker) {
         tracing::warn!("{warning}");
     }

@@ -9,6 +9,7 @@ mod group_outage;
 mod membership;
 mod messages;
 mod metadata;
+mod monitoring;
 mod mqadmin;
 mod name_servers;
 mod noise;
