@@ -314,7 +314,15 @@ impl Admin {
         let hint = Mutex::new(None::<String>);
         let addresses = || async {
             let mut addresses = self.member_addresses(group).await?;
-            if let Some(leader) = hint.lock().take() {
+            let mut leader = hint.lock().take();
+            if leader.is_none() && matches!(group, MemberGroup::Name) {
+                // A name server that waits to join cannot check credentials, and its rejection looks like a lost response.
+                leader = self.members(group).await.ok().and_then(|status| {
+                    let leader = status.members.into_iter().find(|member| member.node_id == status.leader_id);
+                    Some(leader?.api_address)
+                });
+            }
+            if let Some(leader) = leader {
                 addresses.retain(|address| *address != leader);
                 addresses.insert(0, leader);
             }
