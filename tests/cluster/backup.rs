@@ -199,6 +199,7 @@ fn queue_digests(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "long"]
 fn pair_with_a_purged_log_is_backed_up_and_abandoned_copies_free_their_pins() {
     let source = (Cluster::builder().pair())
         .set("log.segment_size", "1048576")

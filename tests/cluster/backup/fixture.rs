@@ -94,8 +94,10 @@ fn released_backup_restores_and_damaged_ones_are_rejected() {
     assert_populated(&cluster);
 }
 
+/// Writes the fixture of a new format version to `FIXTURE_FILE`. RocksDB stores the host name, so run it in a UTS
+/// namespace named `localhost`. Never regenerate a released fixture.
 #[test]
-#[ignore = "writes a fixture; see tests/README.md"]
+#[ignore = "writes a fixture"]
 fn generate_backup_fixture() {
     let archive = std::env::var_os("FIXTURE_FILE").expect("FIXTURE_FILE must name the archive to write");
     let cluster = source_builder().start();
