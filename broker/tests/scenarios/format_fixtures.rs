@@ -20,8 +20,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use mq_broker::{Broker, Config, Deps};
-use mq_protocol::cluster::ReadDigestRequest;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
+use mq_protocol::cluster::message_admin_client::MessageAdminClient;
+use mq_protocol::cluster::{ReadDigestRequest, RedriveDeadLettersRequest};
 use mq_runtime::clock::Clock;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
@@ -220,5 +221,20 @@ async fn remoting_requests_are_rejected_below_level_4() {
         let response = client.call(request).await.expect("a response");
         assert!(response.code != 0 && response.remark.contains("feature-level raise"), "{response:?}");
     }
+    broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redrive_is_rejected_below_level_7() {
+    let _permit = test_permit().await;
+    let (dir, Manifest { stopped_at_ms, .. }) = archive::extract(4, SERVER);
+    let config = config(dir.path());
+    let clock = FixtureClock { origin_ms: stopped_at_ms, started: Instant::now(), skipped_ms: 0.into() };
+    let broker = start(&config, 4, &Arc::new(clock)).await;
+    let request =
+        RedriveDeadLettersRequest { consumer_group: "tail-failing".into(), all: true, ..Default::default() };
+    let response = MessageAdminClient::new(connect(&config.api_listen)).redrive_dead_letters(request).await;
+    let result = response.expect("RedriveDeadLetters").into_inner().result.expect("a result");
+    assert!(!archive::is_ok(&result) && result.message.contains("feature-level raise"), "{result:?}");
     broker.stop().await;
 }

@@ -212,6 +212,9 @@ impl Tally {
 
 async fn redrive(options: &GlobalOptions, arguments: &RedriveArguments) -> CliResult {
     let ids: BTreeSet<_> = arguments.ids.iter().map(|id| id.trim().to_owned()).collect();
+    if ids.contains("") {
+        return Err(CliError::usage("--id contains an empty message id"));
+    }
     let ids = Vec::from_iter(ids);
     let groups = BrokerGroups::list(options, &[]).await?;
     // Letters that arrive from now on are left alone, or a message that keeps failing would be redriven forever.

@@ -61,7 +61,9 @@ fn start_time(text: &str) -> Result<u64, String> {
         Some(ago) => {
             Ok(SystemClock::wall_now_ms().saturating_sub(ago.as_millis().try_into().unwrap_or(u64::MAX)))
         }
-        None => Ok(TimeArgument::parse_past(text)?.as_millis()),
+        None => TimeArgument::parse_past(text)
+            .map(TimeArgument::as_millis)
+            .map_err(|error| format!("{error}; a duration such as 15m is also accepted")),
     }
 }
 

@@ -24,6 +24,8 @@ const DEFAULT_PAGE_SIZE: usize = 32;
 const MAX_PAGE_SIZE: usize = 1_000;
 /// The ConsumeQueue units that one request examines, divided among the queues.
 const SCAN_UNITS: u64 = 65_536;
+/// The units per queue that a request without a filter examines.
+const UNFILTERED_UNITS: u64 = 4_096;
 
 impl AdminService {
     /// Reads a topic's messages in a broker group, without using or affecting a consumer group.
@@ -151,7 +153,8 @@ impl Scan {
         mut covered: Range<u64>,
     ) -> Result<(Range<u64>, Vec<Candidate>), BrokerError> {
         let share = (SCAN_UNITS / u64::from(self.topic.queues.max(1))).max(1);
-        let count = if self.filter.is_all() { share.min(self.max as u64) } else { share };
+        // Even without a filter, a long run of redriven dead letters may have no match.
+        let count = if self.filter.is_all() { share.min(UNFILTERED_UNITS) } else { share };
         let mut candidates = Vec::new();
         for queue in self.queues() {
             check_deadline("reading a topic", self.deadline)?;
