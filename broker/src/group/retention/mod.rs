@@ -50,7 +50,7 @@ pub(crate) fn stored_settings(group: &BrokerGroup) -> BTreeMap<String, String> {
 impl Retention {
     /// Returns the settings in effect for a broker group. Fails if a later release stored one that this one cannot
     /// read, since ignoring it could delete messages early.
-    pub(crate) fn settings_of(&self, group: &BrokerGroup) -> Result<RetentionSection, BrokerError> {
+    fn settings_of(&self, group: &BrokerGroup) -> Result<RetentionSection, BrokerError> {
         self.settings.with_stored(&stored_settings(group)).map_err(|detail| BrokerError::Internal { detail })
     }
 

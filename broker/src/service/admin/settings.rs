@@ -1,6 +1,6 @@
 //! Reports and changes the settings of a running broker.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -37,14 +37,11 @@ impl AdminService {
             };
             notes.extend(stored_settings(group).into_iter().map(note));
         }
-        let agree = |group: &&Arc<BrokerGroup>| {
-            groups.iter().all(|other| stored_settings(other) == stored_settings(group))
-        };
-        let common = groups.iter().next().filter(agree);
-        if common.is_none() && !notes.is_empty() {
-            notes.push(
-                "The broker groups differ, so [retention] below shows this node's settings.".to_owned(),
-            );
+        let all: Vec<_> = groups.iter().map(|group| stored_settings(group)).collect();
+        let mut common = all.first().cloned().unwrap_or_default();
+        common.retain(|key, value| all.iter().all(|stored| stored.get(key) == Some(value)));
+        if all.iter().any(|stored| *stored != common) {
+            notes.push("Where the broker groups differ, [retention] shows this node's settings.".to_owned());
         }
         match (telemetry::changed_level(), telemetry::environment_filter()) {
             (Some(level), _) => {
@@ -53,19 +50,17 @@ impl AdminService {
             (None, Some(filter)) => notes.push(format!("MQ_LOG={filter:?} overrides {}", LogLevel::KEY)),
             (None, None) => {}
         }
-        let config = self.effective_config(common.map(|group| &**group));
+        let config = self.effective_config(&common);
         let toml = toml::to_string(&config).unwrap_or_else(|error| format!("# {error}\n"));
         let toml = notes.iter().map(|note| format!("# {note}\n")).collect::<String>() + &toml;
         traced(cx, "get_config", async { Ok(GetConfigResponse { node: config.node, toml }) }).await
     }
 
-    /// Returns this node's settings with the current log level, and with the retention of `group`.
-    pub(crate) fn effective_config(&self, group: Option<&BrokerGroup>) -> Config {
+    /// Returns this node's settings with the current log level, overridden by those that a broker group stores.
+    pub(crate) fn effective_config(&self, stored: &BTreeMap<String, String>) -> Config {
         let mut config = self.broker.config.clone();
         config.logging.level = telemetry::changed_level().unwrap_or(config.logging.level);
-        if let Some(retention) = group.and_then(|group| self.retention.settings_of(group).ok()) {
-            config.retention = retention;
-        }
+        config.retention = config.retention.with_stored(stored).unwrap_or(config.retention);
         config
     }
 

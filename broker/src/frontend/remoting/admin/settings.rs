@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 
 use super::{Call, Result, data_version};
 use crate::group::BrokerGroup;
+use crate::group::retention::stored_settings;
 
 pub(super) fn describe(call: &Call, group: &BrokerGroup) -> Result<Frame> {
-    let (config, leads) = (&call.admin().effective_config(Some(group)), group.leads());
+    let (config, leads) = (&call.admin().effective_config(&stored_settings(group)), group.leads());
     let hours: Vec<_> = config.retention.delete_when.iter().map(|hour| format!("{hour:02}")).collect();
     let settings = json!({
         "brokerClusterName": config.cluster,
