@@ -1,6 +1,7 @@
 //! What both servers do with their settings besides starting: print them, check them and change the log level.
 
 use std::io::Write as _;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use mq_protocol::cluster::Setting;
@@ -31,10 +32,33 @@ pub struct CheckArgs {
     sources: ConfigArgs,
 }
 
-impl From<CheckArgs> for ConfigArgs {
-    fn from(CheckArgs { file, sources }: CheckArgs) -> Self {
-        Self { config: file.or(sources.config), ..sources }
+impl CheckArgs {
+    /// Returns the options of the equivalent start. Warns if they name no file.
+    pub fn into_config_args(self) -> ConfigArgs {
+        let config = self.file.or(self.sources.config);
+        if config.is_none() {
+            eprintln!("warning: no settings file was given; checking only the environment and --set");
+        }
+        ConfigArgs { config, ..self.sources }
     }
+}
+
+/// Warns of a Raft group whose members could not all reach each other at `addresses`, their Raft and API addresses.
+pub fn reachability_warning<'a>(group: &str, addresses: impl Iterator<Item = &'a String>) -> Option<String> {
+    let hosts: Vec<_> = addresses.filter_map(|address| Some(address.rsplit_once(':')?.0)).collect();
+    if let Some(host) = hosts.iter().find(|host| host_port::is_wildcard(host)) {
+        return Some(format!(
+            "{group}: a member's address has the host {host}, which other machines cannot reach"
+        ));
+    }
+    let is_loopback = |host: &&&str| {
+        **host == "localhost"
+            || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    };
+    let (local, other) = (hosts.iter().find(is_loopback)?, hosts.iter().find(|host| !is_loopback(host))?);
+    Some(format!(
+        "{group}: a member's address has the loopback host {local}, which {other} cannot reach from another machine"
+    ))
 }
 
 /// Writes `text` to stdout. A reader that closes the pipe early is not an error.

@@ -58,6 +58,10 @@ fn offline_commands_need_no_ports_or_data() {
     run("mqnamesrv", "config check printed.toml")
         .env("MQ_LIMITS_LOST_AFTER_MS", "1h")
         .exits(2, "out of range");
+    let mixed = "[{node='n1',raft='h:1',api='h:2'},{node='n2',raft='[::1]:1',api='h:3'}]";
+    run("mqnamesrv", "config check printed.toml")
+        .env("MQ_NAME_MEMBERS", mixed)
+        .exits(0, "loopback host [::1]");
     assert!(!directory.path().join("data").exists());
 }
 
@@ -83,10 +87,11 @@ fn retention_and_log_level_change_at_run_time() {
     }
 }
 
-/// Parses a broker's log, every line of which must be JSON.
+/// Parses a broker's log, every line of which must be JSON except the markers of `deploy/cluster.sh`.
 fn events(cluster: &Cluster, node: &str) -> Vec<Value> {
     let log = read(cluster.path(node, "log"));
-    let complete = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+    let complete =
+        log.split_inclusive('\n').filter(|line| line.ends_with('\n') && !line.starts_with("---- "));
     complete.map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}"))).collect()
 }
 

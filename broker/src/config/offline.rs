@@ -16,7 +16,7 @@ use crate::open_files::Connections;
 const NAME_SERVERS: &str = "name.members";
 
 /// RocketMQ's `-n` option.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct NameServerArg {
     /// Name server addresses (`host:port`), separated by `;` or `,`. Overrides the setting `name.members`, which in
     /// turn overrides NAMESRV_ADDR.
@@ -50,7 +50,7 @@ impl Command {
     /// Runs the command.
     pub fn run(self) -> Result<Exit, NotStarted<StartError>> {
         match self {
-            Self::Check { sources, namesrv } => check(&load(sources.into(), namesrv)?),
+            Self::Check { sources, namesrv } => check(&load(sources.into_config_args(), namesrv)?),
             Self::Convert { file } => convert::run(&file),
         }
     }
@@ -82,7 +82,13 @@ pub fn validate(loaded: &Loaded<Config>) -> Result<Vec<String>, Box<ConfigError>
     let config = &loaded.settings;
     config.validate().map_err(|error| loaded.reject(&error.key, error.problem))?;
     let own = [config.warnings(&name_server_variable()), config.security_warnings()].concat();
-    Ok([loaded.environment_warnings(), own].concat())
+    let unreachable = config.broker.group.iter().filter_map(|group| {
+        settings::reachability_warning(
+            &group.name,
+            group.members.iter().flat_map(|member| [&member.raft, &member.api]),
+        )
+    });
+    Ok([loaded.environment_warnings(), own, unreachable.collect()].concat())
 }
 
 fn check(loaded: &Loaded<Config>) -> Result<Exit, NotStarted<StartError>> {

@@ -21,8 +21,16 @@ impl Config {
         if self.data.as_os_str().is_empty() {
             return Err(invalid("data", "is not set; specify the data directory"));
         }
-        if self.advertise.as_ref().is_some_and(|host| host.is_empty() || host.contains(':')) {
-            return Err(invalid("advertise", "must be a host name or an IPv4 address, without a port"));
+        let is_ipv6 = |host: &str| host.starts_with('[') && host_port::is_host(host);
+        if self
+            .advertise
+            .as_ref()
+            .is_some_and(|host| host.is_empty() || (host.contains(':') && !is_ipv6(host)))
+        {
+            return Err(invalid(
+                "advertise",
+                "must be a host name, an IPv4 address or an IPv6 address in brackets, without a port",
+            ));
         }
         for (key, address) in self.listen_addresses() {
             check_listen(key, address)?;
@@ -247,6 +255,7 @@ mod tests {
     #[test]
     fn defaults_are_valid() {
         assert_eq!(valid_config().validate(), Ok(()));
+        assert_eq!(Config { advertise: Some("[fd00::1]".into()), ..valid_config() }.validate(), Ok(()));
     }
 
     #[test]
