@@ -33,7 +33,7 @@ pub struct Config {
     pub node: String,
     /// Data directory, locked by one process at a time. Required.
     pub data: PathBuf,
-    /// Host name or IPv4 address under which clients reach this node. It replaces the host of this node's
+    /// Host name or IP address under which clients reach this node. It replaces the host of this node's
     /// `client` address in routes, and is the store host of its messages and a name in its self-signed
     /// certificate. Default: the host of that address.
     pub advertise: Option<String>,

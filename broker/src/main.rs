@@ -127,8 +127,8 @@ fn main() -> ExitCode {
 }
 
 fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
-    let loaded = args.into_sources().load::<Config>()?;
-    loaded.settings.validate().map_err(|error| loaded.reject(&error.key, error.problem))?;
+    let loaded = offline::load(args, NameServerArg::default())?;
+    offline::validate(&loaded)?;
     Ok(loaded.settings)
 }
 
