@@ -1,5 +1,7 @@
 //! Consumer lag: the messages that a consumer group has not acknowledged, whether delivered or not.
 
+use std::sync::Arc;
+
 use mq_runtime::clock::SystemClock;
 use prometheus_client::registry::Registry;
 
@@ -9,6 +11,7 @@ use super::{OutLabels, define_metrics};
 use crate::group::OpenState;
 use crate::group::consume::LagSummary;
 use crate::service::admin::AdminService;
+use crate::state::{SubscriptionGroup, Topic};
 
 define_metrics! {
     pub(super) struct LagMetrics {}
@@ -50,20 +53,42 @@ impl LagMetrics {
     }
 }
 
-/// Yields the lag of every consumer group in every topic that it consumes. Each step blocks on disk I/O.
+/// A consumer group and a topic that it consumes, as some broker group has them.
+pub(super) type Subscription = (Arc<SubscriptionGroup>, Arc<Topic>);
+
+/// Returns the subscriptions in all broker groups of this node, each once. A consumer group has a lag in every copy of its
+/// topic, also in one that it has not received from yet.
+pub(super) fn subscriptions(admin: &AdminService) -> Vec<Subscription> {
+    fn names((consumer, topic): &Subscription) -> [&str; 4] {
+        [&consumer.namespace, &consumer.name, &topic.namespace, &topic.name]
+    }
+    let mut all = Vec::new();
+    for OpenState { view, .. } in admin.broker.cluster.groups.iter().filter_map(|group| group.open().ok()) {
+        for (consumer, topics) in admin.consumed_topics(view) {
+            let Some(consumer) = view.group_by_id(consumer) else { continue };
+            let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
+            all.extend(topics.map(|topic| (Arc::clone(&consumer), topic)));
+        }
+    }
+    all.sort_unstable_by(|one, other| names(one).cmp(&names(other)));
+    all.dedup_by(|one, other| names(one) == names(other));
+    all
+}
+
+/// Returns the lag of a subscription in a broker group that has its topic. Blocks on disk I/O.
 pub(super) fn sample(
-    admin: &AdminService,
     broker_group: &str,
     open: &OpenState,
-) -> impl Iterator<Item = (OutLabels, LagSummary)> {
-    let consumed = admin.consumed_topics(&open.view).into_iter();
-    let pairs =
-        consumed.flat_map(|(consumer, topics)| topics.into_iter().map(move |topic| (consumer, topic)));
-    pairs.filter_map(move |(consumer, topic)| {
-        let (consumer, topic) = (open.view.group_by_id(consumer)?, open.view.topic_by_id(topic)?);
-        let summary = open.consumer.topic_lag(&consumer, &topic).inspect_err(|error| {
-            tracing::debug!(group = broker_group, topic = topic.name, %error, "failed to measure the lag");
-        });
-        Some((OutLabels::backlog(broker_group, &topic, &consumer), summary.ok()?))
-    })
+    (consumer, topic): &Subscription,
+) -> Option<(OutLabels, LagSummary)> {
+    let topic = open.view.topic(&topic.namespace, &topic.name)?;
+    let consumer = open.view.group(&consumer.namespace, &consumer.name).unwrap_or_else(|| {
+        // The broker group will copy the consumer group on first use. No progress is stored under the id 0.
+        let created_at = open.view.shared().index.applied();
+        Arc::new(SubscriptionGroup { id: 0, created_at, ..SubscriptionGroup::clone(consumer) })
+    });
+    let summary = open.consumer.topic_lag(&consumer, &topic).inspect_err(|error| {
+        tracing::debug!(group = broker_group, topic = topic.name, %error, "failed to measure the lag");
+    });
+    Some((OutLabels::backlog(broker_group, &topic, &consumer), summary.ok()?))
 }

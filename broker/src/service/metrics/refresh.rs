@@ -36,11 +36,10 @@ impl Existing<'_> {
         self.0.get(broker_group).is_some_and(|names| names.topics.contains(topic))
     }
 
+    /// The consumer group may so far exist only in another broker group.
     pub(super) fn has_subscription(&self, broker_group: &str, topic: &str, consumer_group: &str) -> bool {
-        let names = self.0.get(broker_group);
-        names.is_some_and(|names| {
-            names.topics.contains(topic) && names.consumer_groups.contains(consumer_group)
-        })
+        self.has_topic(broker_group, topic)
+            && self.0.values().any(|names| names.consumer_groups.contains(consumer_group))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Samples the gauges that need disk reads. A scrape only encodes the last sample, so its cost does not depend on the
 //! number of queues or of pending messages.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -40,9 +41,12 @@ fn sample_leaders(
     stop: &CancellationToken,
 ) -> FxHashMap<String, PendingScans> {
     let (mut scans, mut backlogs, mut pending) = (FxHashMap::default(), Vec::new(), Vec::new());
+    let subscriptions = LazyCell::new(|| lag::subscriptions(admin));
     for group in admin.broker.cluster.groups.iter().filter(|group| is_serving_leader(group)) {
         let Ok(open) = group.open() else { continue };
-        backlogs.extend(lag::sample(admin, &group.name, open).take_while(|_| !stop.is_cancelled()));
+        let until_stopped = subscriptions.iter().take_while(|_| !stop.is_cancelled());
+        backlogs
+            .extend(until_stopped.filter_map(|subscription| lag::sample(&group.name, open, subscription)));
         let mut scan = previous.remove(&group.name).unwrap_or_default();
         match scan.sample(group) {
             Ok(sample) => pending.push(sample),
