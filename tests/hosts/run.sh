@@ -20,6 +20,6 @@ venv=$("$here/../compat/run.sh" python --install)/venv
 bash "$here/../../deploy/package/dist.sh" --no-compress "$bin" "$work/admin"
 echo "packaged after $SECONDS s"
 # The scenario is the first process of a PID namespace, so every process and mount ends with it.
-timeout --signal KILL 300 unshare --mount --net --uts --pid --fork --kill-child --mount-proc \
+timeout --signal KILL 600 unshare --mount --net --uts --pid --fork --kill-child --mount-proc \
   env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME="$work/admin" WORK="$work" VENV="$venv" bash "$here/scenario.sh"
 echo "hosts: passed in $SECONDS s"

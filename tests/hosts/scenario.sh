@@ -43,7 +43,7 @@ check_security() {
   expect "exit code without credentials" 5 $status
   if MQADMIN_TLS_CA="" mqadmin --timeout 500ms topic list; then fail "plaintext was served"; fi
   expect "/metrics without credentials" 401 "$(curl -s -o /dev/null -w '%{http_code}' --cacert "$MQADMIN_TLS_CA" https://h2:5557/metrics)"
-  expect "the console's page" 200 "$(curl -s -o /dev/null -w '%{http_code}' --cacert "$MQADMIN_TLS_CA" https://h1:8082/)"
+  expect "the console's page" 200 "$(curl -s -o /dev/null -w '%{http_code}' -u "admin:$MQADMIN_SECRET_KEY" --cacert "$MQADMIN_TLS_CA" https://h1:8082/)"
   expect "owner of the data" raftmq "$(ssh h1 stat -c %U /var/lib/raftmq/broker/broker-a)"
 }
 
