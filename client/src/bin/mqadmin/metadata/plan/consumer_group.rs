@@ -20,13 +20,15 @@ impl Planner<'_> {
             ));
         }
         let has_own_backoff =
-            existing.values().any(|copy| !is_default(&copy.retry_pauses_ms, copy.exponential))
-                || wanted.values().any(|copy| !is_default(&copy.retry_pauses_ms, copy.exponential));
+            existing.values().any(|copy| !is_default(&copy.retry_pauses_ms, copy.exponential));
+        // A new copy without a backoff inherits that of another, so those with the default come first.
+        let mut wanted = Vec::from_iter(wanted);
+        wanted.sort_by_key(|(_, copy)| !is_default(&copy.retry_pauses_ms, copy.exponential));
         for (group, settings) in wanted {
             let (namespace, name) = name.clone();
             let mut request = Settings { group: group.clone(), namespace, name, ..settings };
             // The default must be spelled out only to replace another backoff, which a new copy would inherit.
-            if !has_own_backoff {
+            if !has_own_backoff && is_default(&request.retry_pauses_ms, request.exponential) {
                 request.retry_pauses_ms.clear();
             }
             let copy = existing.get(&group);
