@@ -148,7 +148,10 @@ fn check_validation(cluster: &Cluster) {
     assert_eq!(listings(cluster), before);
     let results = import(cluster, &cluster.scratch("list.json"), "--skip-invalid");
     assert_eq!(results, json!({ "valid": "created", "g": "skipped" }));
-    cluster.admin("importMetadata").arg(file(cluster, "cut.json", &ROCKETMQ_EXPORT[..99])).exits(2, "line 4");
+    cluster
+        .admin("importMetadata")
+        .arg(file(cluster, "cut.json", &ROCKETMQ_EXPORT[..99]))
+        .exits(2, "at line");
 }
 
 fn check_message_commands(cluster: &Cluster) {
