@@ -16,9 +16,9 @@ const address = (node, port) => nodeFile(node, 'config.toml').match(`${port}_lis
 const consoleOf = (node) => `http://${address(node, 'admin')}`;
 const kill = (node) => process.kill(Number(nodeFile(node, 'pid').split(' ')[0]), 'SIGKILL');
 
-function admin(command) {
+function admin(command, input) {
   const args = ['-n', ['n1', 'n2', 'n3'].map((node) => address(node, 'api')).join(','), '--json', ...command.split(' ')];
-  return execFileSync(path.join(bin, 'mqadmin'), args, { encoding: 'utf8', timeout: 60000 });
+  return execFileSync(path.join(bin, 'mqadmin'), args, { input, encoding: 'utf8', timeout: 60000 });
 }
 
 const section = (page, name) => page.getByRole('navigation', { name: 'Sections' }).getByRole('link', { name }).click();
@@ -98,9 +98,10 @@ const steps = {
   async 'updates the lag and its chart, and keeps typed text'(page) {
     await section(page, 'Consumer groups');
     await page.getByLabel('Filter groups').fill('half typed');
-    admin('send -t orders --body second');
-    await row(page, 'billing').locator('td.strong', { hasText: /^1$/ }).waitFor();
-    await page.locator('figcaption', { hasText: 'billing 1' }).waitFor();
+    // Some go to broker groups from which the consumer group has never received.
+    admin('send -t orders', 'message\n'.repeat(30));
+    await row(page, 'billing').locator('td.strong', { hasText: /^30$/ }).waitFor();
+    await page.locator('figcaption', { hasText: 'billing 30' }).waitFor();
     assert.match(await page.locator('.plot path.line').getAttribute('d'), /^M.*L/);
     assert.equal(await page.evaluate(() => document.activeElement.value), 'half typed');
   },

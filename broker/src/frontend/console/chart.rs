@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use maud::{Markup, html};
 
-use super::history::{INTERVAL, SPAN, Sample};
+use super::history::{SPAN, STALE, Sample};
 use super::widgets::count;
 
 /// The number of series that the style sheet has colours for.
@@ -50,7 +50,7 @@ impl Scale {
         let visible = &points[points.partition_point(|(time, _)| age(*time) > self.span)..];
         let x = |time| 1_000.0 * (1.0 - age(time).as_secs_f64() / self.span.as_secs_f64());
         let mut path = String::new();
-        for run in visible.chunk_by(|a, b| b.0 - a.0 < INTERVAL * 3) {
+        for run in visible.chunk_by(|a, b| b.0 - a.0 < STALE) {
             for (index, (time, value)) in run.iter().enumerate() {
                 let y = 1_000.0 * (1.0 - *value as f64 / self.top as f64);
                 let _ = write!(path, "{}{:.0} {y:.0}", if index == 0 { 'M' } else { 'L' }, x(*time));
@@ -65,7 +65,7 @@ impl Scale {
 
 /// Returns the smallest round number whose [`STEPS`] multiples cover `value`.
 fn step(value: u64) -> u64 {
-    let round = (0..19).flat_map(|power| [1, 2, 5].map(|digit| digit * 10_u64.pow(power)));
+    let round = (0..19).flat_map(|power| [1, 2, 3, 5].map(|digit| digit * 10_u64.pow(power)));
     round
         .into_iter()
         .find(|step| *step >= value.div_ceil(STEPS.into()))
@@ -94,7 +94,7 @@ pub(super) fn lines(description: &str, series: &[Series]) -> Markup {
         return html! { p.chart-empty { "Collecting the first samples\u{2026}" } };
     };
     // Ends at the latest sample, unless sampling has stalled.
-    let end = if last.elapsed() < INTERVAL * 3 { last } else { Instant::now() };
+    let end = if last.elapsed() < STALE { last } else { Instant::now() };
     let span = [16, 8, 4, 2].map(|part| SPAN / part).into_iter().find(|span| *span >= end - first);
     let step = step(points().map(|point| point.1).max().unwrap_or(0));
     let scale = Scale { end, span: span.unwrap_or(SPAN), top: step * u64::from(STEPS) };

@@ -11,11 +11,13 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::progress::{Name, Progress, Totals};
-use super::session::gather;
+
 use crate::model::{ClientInfo, RequestContext};
 use crate::service::AdminService;
 
-pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
+/// After this time without a sample, some are missing.
+pub(super) const STALE: Duration = Duration::from_secs(6);
 /// The age of the oldest sample that is kept.
 pub(super) const SPAN: Duration = Duration::from_secs(16 * 60);
 /// Sampling continues for this long after the last request.
@@ -56,6 +58,15 @@ impl History {
         latest
     }
 
+    /// Returns the lag of all consumer groups, unless there is no recent sample.
+    pub(super) fn total(&self) -> Option<u64> {
+        let samples = self.samples.lock();
+        let latest = samples.values().filter_map(VecDeque::back);
+        latest
+            .map(|sample| (sample.time.elapsed() < STALE).then_some(sample.lag))
+            .reduce(|a, b| Some(a? + b?))?
+    }
+
     pub(super) async fn run(self: Arc<Self>, admin: Arc<AdminService>, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -64,11 +75,10 @@ impl History {
                 self.samples.lock().clear();
                 continue;
             }
-            let cx = RequestContext::new(ClientInfo::default(), Some(INTERVAL));
-            let (groups, request) =
-                (Vec::from_iter(admin.known_broker_groups()), GetConsumerProgressRequest::default());
-            let gathered = stop.run_until_cancelled(gather(&admin, &cx, groups, &request)).await;
-            let progress = gathered.and_then(Result::ok).map(Progress::from);
+            let cx = RequestContext::new(ClientInfo::default(), Some(INTERVAL * 2));
+            let request = GetConsumerProgressRequest::default();
+            let progress = stop.run_until_cancelled(Progress::fetch(&admin, &cx, &request)).await;
+            let progress = progress.and_then(Result::ok);
             // A partial sum would look like a recovery, so it leaves a gap instead.
             self.record(progress.filter(|progress| progress.gaps.is_empty()), Instant::now());
         }

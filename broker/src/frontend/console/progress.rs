@@ -1,17 +1,20 @@
 //! Joins the consumer progress that the broker groups report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use mq_protocol::cluster::{GetConsumerProgressRequest, GetConsumerProgressResponse, QueueLag};
+use futures::{FutureExt as _, StreamExt as _, stream};
+use mq_protocol::cluster::{
+    GetConsumerProgressRequest, GetConsumerProgressResponse, ListTopicsRequest, QueueLag,
+};
 
-use super::session::{Gathered, GroupRpc};
+use super::session::{GroupRpc, Session, gather};
 use crate::model::{RequestContext, Resource, Result, resource};
 use crate::service::AdminService;
 
 /// Maximum number of responses from one broker group.
 const PAGES_MAX: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 
 impl GroupRpc for GetConsumerProgressRequest {
     type Response = GetConsumerProgressResponse;
@@ -79,26 +82,102 @@ pub(super) struct Progress {
     pub gaps: Vec<String>,
 }
 
-impl From<Gathered<GetConsumerProgressResponse>> for Progress {
-    fn from(Gathered { found, mut gaps }: Gathered<GetConsumerProgressResponse>) -> Self {
-        let mut groups = BTreeMap::<_, Vec<_>>::new();
-        for (broker_group, response) in found {
-            if !response.next_page_token.is_empty() {
-                gaps.push(format!("{broker_group} has too many queues to show; open one consumer group."));
+impl Progress {
+    /// Fetches the progress if the user may send `request`.
+    pub(super) async fn of(session: &Session, request: &GetConsumerProgressRequest) -> Result<Self> {
+        session.authorized(request, Self::fetch(&session.admin, &session.context(), request)).await
+    }
+
+    /// Fetches the progress in all broker groups, without authorization.
+    pub(super) async fn fetch(
+        admin: &AdminService,
+        cx: &RequestContext,
+        request: &GetConsumerProgressRequest,
+    ) -> Result<Self> {
+        let gathered = gather(admin, cx, Vec::from_iter(admin.known_broker_groups()), request).await?;
+        let mut progress = Self { groups: BTreeMap::new(), gaps: gathered.gaps };
+        let mut complete = Vec::new();
+        for (broker_group, response) in gathered.found {
+            match response.next_page_token.is_empty() {
+                true => complete.push(broker_group.clone()),
+                false => progress.gaps.push(format!("{broker_group} has too many queues to show.")),
             }
-            for consumer in response.consumer_groups {
-                let queues = groups.entry((consumer.namespace, consumer.name)).or_default();
-                for topic in consumer.topics {
-                    queues.extend(topic.queues.into_iter().map(|state| Queue {
-                        topic: resource(&topic.namespace, &topic.name),
-                        broker_group: broker_group.clone(),
-                        age_ms: state.oldest_store_time.map(|time| response.now.saturating_sub(time)),
-                        state,
-                    }));
+            progress.add(&broker_group, response);
+        }
+        complete.retain(|broker_group| !progress.unconsumed_in(broker_group).is_empty());
+        progress.add_unconsumed(admin, cx, complete, request.with_clients).await?;
+        progress.groups.retain(|(_, name), _| !name.starts_with(mq_protocol::names::RETIRED_PREFIX));
+        Ok(progress)
+    }
+
+    fn add(&mut self, broker_group: &str, response: GetConsumerProgressResponse) {
+        for consumer in response.consumer_groups {
+            let queues = self.groups.entry((consumer.namespace, consumer.name)).or_default();
+            for topic in consumer.topics {
+                queues.extend(topic.queues.into_iter().map(|state| Queue {
+                    topic: resource(&topic.namespace, &topic.name),
+                    broker_group: broker_group.to_owned(),
+                    age_ms: state.oldest_store_time.map(|time| response.now.saturating_sub(time)),
+                    state,
+                }));
+            }
+        }
+    }
+
+    /// Returns each consumer group with each topic that it has consumed only in other broker groups.
+    fn unconsumed_in(&self, broker_group: &str) -> Vec<(&Name, &str)> {
+        let mut pairs = Vec::new();
+        for (name, queues) in &self.groups {
+            let topics = |here: bool| {
+                let own = queues.iter().filter(|queue| queue.topic.namespace == name.0);
+                let own = own.filter(|queue| (queue.broker_group == broker_group) == here);
+                BTreeSet::from_iter(own.map(|queue| queue.topic.name.as_str()))
+            };
+            pairs.extend(topics(false).difference(&topics(true)).map(|topic| (name, *topic)));
+        }
+        pairs
+    }
+
+    /// Adds the copies of topics from which a consumer group has not received yet. Their messages are lag too, but a
+    /// broker group reports them only if the request names both.
+    async fn add_unconsumed(
+        &mut self,
+        admin: &AdminService,
+        cx: &RequestContext,
+        broker_groups: Vec<String>,
+        with_clients: bool,
+    ) -> Result<()> {
+        let listed = gather(admin, cx, broker_groups, &ListTopicsRequest::default()).await?;
+        let mut calls = Vec::new();
+        for (broker_group, response) in &listed.found {
+            let copies =
+                BTreeSet::from_iter(response.topics.iter().map(|copy| (&*copy.namespace, &*copy.name)));
+            for ((namespace, name), topic) in self.unconsumed_in(broker_group) {
+                if copies.contains(&(namespace.as_str(), topic)) {
+                    let request = GetConsumerProgressRequest {
+                        namespace: namespace.clone(),
+                        consumer_group: name.clone(),
+                        topic: topic.to_owned(),
+                        with_clients,
+                        ..GetConsumerProgressRequest::default()
+                    };
+                    let (call, broker_group) =
+                        (request.execute(admin, cx, broker_group), broker_group.clone());
+                    calls.push(async move { (broker_group, call.await) }.boxed());
                 }
             }
         }
-        groups.retain(|(_, name), _| !name.starts_with(mq_protocol::names::RETIRED_PREFIX));
-        Self { groups, gaps }
+        let results = stream::iter(calls).buffered(CONCURRENT_REQUESTS).collect::<Vec<_>>().boxed();
+        let mut failures = BTreeMap::new();
+        for (broker_group, result) in results.await {
+            match result {
+                Ok(response) => self.add(&broker_group, response),
+                Err(error) => drop(failures.insert(broker_group, error)),
+            }
+        }
+        self.gaps
+            .extend(failures.iter().map(|(name, error)| format!("Incomplete result from {name}: {error}.")));
+        self.gaps.extend(listed.gaps);
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use mq_protocol::{cluster as c, v2};
 
 use super::history::History;
 use super::params::Params;
-use crate::model::{ClientInfo, Error, ErrorCode, Principal, RequestContext, Result};
+use crate::model::{ClientInfo, Error, ErrorCode, InvalidRequest, Principal, RequestContext, Result};
 use crate::service::AdminService;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -103,8 +103,9 @@ pub(super) async fn gather<R: GroupRpc>(
                 absence = Some(error);
             }
             Err(error) => {
-                gaps.push(format!("No result from {group}: {error}."));
-                failure = Some(Error::new(error.code, format!("{group}: {error}")));
+                let reason = AdminService::reason_for_no_result(&error);
+                gaps.push(format!("No result from {group}: {reason}."));
+                failure = Some(Error::new(error.code, format!("no result from {group}: {reason}")));
             }
         }
     }
@@ -166,15 +167,17 @@ impl Session {
         group: &str,
         request: &R,
     ) -> Result<Gathered<R::Response>> {
-        let (cx, groups) = (self.context(), self.broker_groups(group));
+        let (cx, groups) = (self.context(), self.broker_groups(group)?);
         self.authorized(request, gather(&self.admin, &cx, groups, request)).await
     }
 
     /// Returns the named broker group, or all if the name is empty.
-    pub(super) fn broker_groups(&self, name: &str) -> Vec<String> {
+    pub(super) fn broker_groups(&self, name: &str) -> Result<Vec<String>> {
+        let known = self.admin.known_broker_groups();
         match name {
-            "" => Vec::from_iter(self.admin.known_broker_groups()),
-            name => vec![name.to_owned()],
+            "" => Ok(Vec::from_iter(known)),
+            name if known.contains(name) => Ok(vec![name.to_owned()]),
+            name => Err(InvalidRequest::UnknownBrokerGroup(name.to_owned()).into()),
         }
     }
 }

@@ -12,7 +12,7 @@ use super::AdminService;
 use super::topics::settings_command;
 use crate::cluster::forward::Operation;
 use crate::model::InvalidRequest::BadRequest;
-use crate::model::{BrokerError, Error, ErrorCode, RequestContext, Result, resource};
+use crate::model::{BrokerError, Error, ErrorCode, Outcome, RequestContext, Result, resource};
 use crate::service::routing::Target;
 use crate::service::validate;
 use crate::state::WRITE;
@@ -43,6 +43,11 @@ impl AdminService {
                 self.broker.cluster.forwarder.on_leader(cx, leadership, request, never, refresh).await
             }
         }
+    }
+
+    /// Describes the failure of a broker group. The error's own text would suggest that another node might do better.
+    pub(crate) fn reason_for_no_result(error: &Error) -> &str {
+        if error.outcome == Outcome::NoLeader { "it has no working leader" } else { &error.message }
     }
 
     /// Sends `request` to all other brokers and gateways. Returns the address and the response, if any, of each.
@@ -79,7 +84,10 @@ impl AdminService {
             match self.topics_in_service(cx, &group).await {
                 Ok(topics) => Ok(topics.map(|topics| (group, topics))),
                 Err(error) => {
-                    Err(Error::new(error.code, format!("nothing was changed, because of {group}: {error}")))
+                    let reason = Self::reason_for_no_result(&error);
+                    let text =
+                        format!("nothing was changed, because there is no result from {group}: {reason}");
+                    Err(Error::new(error.code, text))
                 }
             }
         };

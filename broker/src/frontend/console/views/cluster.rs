@@ -69,7 +69,7 @@ impl RaftGroup {
 }
 
 pub(super) async fn show(session: &Session) -> Result<Page> {
-    let mut names: Vec<_> = session.broker_groups("").into_iter().map(Some).collect();
+    let mut names: Vec<_> = session.admin.known_broker_groups().into_iter().map(Some).collect();
     if !session.admin.broker.config.name.members.is_empty() && session.permits(&GetNameStatusRequest {}) {
         names.push(None);
     }
@@ -79,7 +79,8 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
     };
     let surveys = async { Ok(join_all(names.into_iter().map(survey)).await) };
     let groups = session.authorized(&GetStatusRequest::default(), surveys).await?;
-    let lags = session.permits(&GetConsumerProgressRequest::default()).then(|| session.history.latest());
+    let shows_lag =
+        session.permits(&GetConsumerProgressRequest::default()) && !session.history.latest().is_empty();
     let problems = BTreeSet::from_iter(groups.iter().flat_map(RaftGroup::problems));
     let headings = ["Group", "Node", "Role", "#Term", "#Commit", "#Applied", "#Lag", "Disk", "Address"];
     let members = match groups.is_empty() {
@@ -88,14 +89,14 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
     };
     let body = html! {
         (warnings(&Vec::from_iter(problems)))
-        (summary(&groups, lags.as_ref().map(|lags| lags.iter().map(|(_, lag)| lag).sum())))
+        (summary(&groups, shows_lag.then(|| session.history.total().map_or(NONE.to_owned(), count))))
         (card("Raft groups", members))
-        @if lags.is_some_and(|lags| !lags.is_empty()) { (lag_chart(session)) }
+        @if shows_lag { (lag_chart(session)) }
     };
     Ok(Page::live("Cluster", body))
 }
 
-fn summary(groups: &[RaftGroup], lag: Option<u64>) -> Markup {
+fn summary(groups: &[RaftGroup], lag: Option<String>) -> Markup {
     let brokers = || groups.iter().filter(|group| group.name.is_some());
     let members = || groups.iter().flat_map(|group| &group.members);
     let nodes = BTreeSet::from_iter(members().map(|report| &report.member.api_address));
@@ -107,7 +108,7 @@ fn summary(groups: &[RaftGroup], lag: Option<u64>) -> Markup {
         ("Nodes responding", format!("{} of {}", BTreeSet::from_iter(up).len(), nodes.len())),
         ("Fullest disk", disk.map_or(NONE.to_owned(), |percent| format!("{percent}%"))),
     ];
-    figures.extend(lag.map(|lag| ("Consumer lag", count(lag))));
+    figures.extend(lag.map(|lag| ("Consumer lag", lag)));
     tiles(&figures)
 }
 

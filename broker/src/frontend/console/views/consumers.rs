@@ -39,12 +39,13 @@ pub(super) fn lag_chart(session: &Session) -> Markup {
 
 pub(super) async fn list(session: &Session) -> Result<Page> {
     let params = &session.params;
-    let Progress { groups, gaps } = match session.gather("", &GetConsumerProgressRequest::default()).await {
+    let Progress { groups, gaps } = match Progress::of(session, &GetConsumerProgressRequest::default()).await
+    {
         Err(error) if error.code == ErrorCode::Forbidden => {
             let form = open_by_name(params, "/consumer", ("group", "Consumer group"));
             return Ok(Page::fixed(TITLE, form).with_error(&error));
         }
-        result => result?.into(),
+        result => result?,
     };
     let matching = groups.iter().filter(|(name, _)| passes_filter(params, &resource_key(&name.0, &name.1)));
     let mut groups: Vec<_> = matching.map(|(name, queues)| (name, queues, Totals::of(queues))).collect();
@@ -110,11 +111,11 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         with_clients: true,
         ..GetConsumerProgressRequest::default()
     };
-    let (gathered, consumers) = tokio::join!(
-        session.gather("", &request),
+    let (progress, consumers) = tokio::join!(
+        Progress::of(session, &request),
         clients::section(session, "Consumers", &group.namespace, Of::SubscriptionGroup(group.name.clone())),
     );
-    let Progress { mut groups, gaps } = gathered?.into();
+    let Progress { mut groups, gaps } = progress?;
     let (queues, samples) = (groups.remove(&name).unwrap_or_default(), session.history.of(&name));
     let totals = Totals::of(&queues);
     let figures = [
@@ -146,7 +147,7 @@ fn queue_table(session: &Session, mut queues: Vec<Queue>) -> Result<Markup> {
     if queues.is_empty() {
         return Ok(empty("Nothing consumed yet", "Queues appear with the first receive."));
     }
-    queues.sort_by_cached_key(|queue| label(&queue.topic));
+    queues.sort_by_cached_key(|queue| (label(&queue.topic), queue.broker_group.clone()));
     let (shown, pager) = paginate(&session.params, &["namespace", "group"], &queues)?;
     let rows = html! {
         @for queue in shown {

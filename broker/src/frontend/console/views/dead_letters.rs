@@ -180,7 +180,10 @@ pub(super) async fn redrive(session: &Session) -> Outcome {
     let (id, all) = (params.raw("id"), !params.text("all").is_empty());
     let message_ids = Vec::from_iter((!id.is_empty()).then(|| id.to_owned()));
     let request = RedriveDeadLettersRequest { message_ids, all, ..redrive_request(&group) };
-    let names = session.broker_groups(params.text("broker_group"));
+    let names = match session.broker_groups(params.text("broker_group")) {
+        Ok(names) => names,
+        Err(error) => return Outcome::Show(super::error_page(&error)),
+    };
     let runs = Vec::from_iter(names.iter().map(|name| redrive_in(session, name, request.clone())));
     let (counts, errors): (Vec<u64>, Vec<_>) = join_all(runs).await.into_iter().unzip();
     let redriven: u64 = counts.iter().sum();

@@ -159,7 +159,7 @@ async fn form(session: &Session) -> Markup {
     let group = html! {
         select name="broker_group" {
             option value="" { "All" }
-            @for name in session.broker_groups("") { option selected[name == params.text("broker_group")] { (name) } }
+            @for name in session.admin.known_broker_groups() { option selected[name == params.text("broker_group")] { (name) } }
         }
     };
     let queue =

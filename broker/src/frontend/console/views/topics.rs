@@ -98,10 +98,7 @@ pub(super) async fn consumers_of(session: &Session, topic: &Resource) -> Option<
     if !session.permits(&request) {
         return None;
     }
-    Some(session.gather("", &request).await.map(Progress::from).map(|mut progress| {
-        progress.groups.retain(|_, queues| !queues.is_empty());
-        progress
-    }))
+    Some(Progress::of(session, &request).await)
 }
 
 pub(super) async fn show(session: &Session) -> Result<Page> {
@@ -125,8 +122,11 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         (confirmation(session, &topic))
         (warnings(&gathered.gaps))
         (tiles(&figures))
-        @if let Some(Ok(progress)) = &progress {
-            (card("Consumer groups", consumers::of_topic(progress)))
+        @if let Some(progress) = &progress {
+            (card("Consumer groups", match progress {
+                Ok(progress) => consumers::of_topic(progress),
+                Err(error) => empty("Unavailable", &error.message),
+            }))
         }
         (card("Queues", queues(session, &topic, &gathered.found)?))
         (producers)
