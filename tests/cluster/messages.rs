@@ -41,13 +41,13 @@ fn numbers(output: &str) -> Vec<u64> {
 
 /// Returns the lag and the number of messages in flight.
 fn progress(cluster: &Cluster, options: &str) -> (Value, Value) {
-    let report = cluster.admin(&format!("consumerProgress {options}")).json();
+    let report = cluster.admin(&format!("--timeout 20s consumerProgress {options}")).json();
     assert_eq!(report["lag"] == 0, report["lag_ms"] == 0, "{report}");
     (report["lag"].clone(), report["in_flight"].clone())
 }
 
 fn explain(cluster: &Cluster, topic: &str, group: &str, key: &str) -> Value {
-    let report = cluster.admin(&format!("explain -t {topic} -g {group} -k {key}")).json();
+    let report = cluster.admin(&format!("--timeout 20s explain -t {topic} -g {group} -k {key}")).json();
     let [message] = array(&report["messages"]) else { panic!("expected one message: {report}") };
     message.clone()
 }
@@ -88,7 +88,9 @@ fn stored_messages(cluster: &Cluster) {
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
     });
-    let tail = |options: &str| cluster.admin(&format!("--json tail -t stored --no-follow {options}")).run();
+    let tail = |options: &str| {
+        cluster.admin(&format!("--timeout 20s --json tail -t stored --no-follow {options}")).run()
+    };
     assert_eq!(numbers(&tail("--last 5")), [8, 9, 10, 11, 12]);
     assert_eq!(numbers(&tail("--last 2 --filter rare")), [8, 12]);
     let time = &lines(&tail("--last 3"))[0]["stored_ms"];
@@ -114,7 +116,8 @@ fn redrive(cluster: &Cluster) {
     assert_exactly_once(&cluster.receive("-t jobs -g healthy --max 9 --wait 20s"), 9);
     assert_eq!(explain(cluster, "jobs", "healthy", "first")["state"], "acknowledged_or_skipped");
     cluster.receive("-t jobs -g failing --max 9 --wait 20s --no-ack --invisible 1s");
-    let list = |options: &str| cluster.admin(&format!("dead-letter list -g failing {options}")).json();
+    let list =
+        |options: &str| cluster.admin(&format!("--timeout 20s dead-letter list -g failing {options}")).json();
     wait_until("all messages are dead letters", || list("")["pending"] == 9);
     let first = list("--max 5");
     let second = list(&format!("--max 5 --page {}", first["next_page"].as_str().expect("a token")));
@@ -126,7 +129,9 @@ fn redrive(cluster: &Cluster) {
     let read = cluster.admin("receive -t %DLQ%failing -g late --max 1 --wait 20s").json();
     assert_eq!(read["original_topic"], "jobs");
 
-    let run = |options: &str| cluster.admin(&format!("dead-letter redrive -g failing {options}")).json();
+    let run = |options: &str| {
+        cluster.admin(&format!("--timeout 20s dead-letter redrive -g failing {options}")).json()
+    };
     assert_eq!((&run("--all --dry-run")["redriven"], &list("")["pending"]), (&json!(9), &json!(9)));
     let by_id = format!("--id {}", letter["message_id"].as_str().expect("an id"));
     assert_eq!((&run(&by_id)["redriven"], &run(&by_id)["already_redriven"]), (&json!(1), &json!(1)));
