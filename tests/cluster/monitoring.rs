@@ -27,7 +27,7 @@ fn gauges_follow_the_traffic_and_every_shipped_query_matches_the_scrape() {
     let builder = Cluster::builder().secure().broker_groups(&["broker-a", "broker-b"]);
     // The remoting requests below are neither signed nor encrypted.
     let builder = builder.set("tls.mode", "permissive").set("auth.mode", "permissive");
-    let cluster = builder.set("balance_leaders", "false").start();
+    let cluster = builder.set("balance_leaders", "false").set("limits.invisible_ms_min", "1000").start();
     let prometheus = Prometheus::start(&cluster);
     for arguments in [
         "topic create --topic orders --queues 2",
