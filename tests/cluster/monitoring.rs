@@ -68,7 +68,7 @@ fn gauges_follow_the_traffic_and_every_shipped_query_matches_the_scrape() {
     check_gauges(&cluster, &prometheus);
     queries::check(&prometheus);
 
-    let leader = cluster.leader("--broker-group broker-a");
+    let leader = cluster.leader("--brokerName broker-a");
     cluster.kill(&[&leader]);
     let lost = format!(r#"count(ALERTS{{alertname="RaftMQMemberLost",member_node="{leader}"}})"#);
     prometheus.await_values(&[(&lost, 2), (r#"count(ALERTS{alertname="RaftMQMemberLost"})"#, 2)]);
@@ -155,7 +155,7 @@ async fn send_pending_messages(client: &Client) -> impl Sized + use<> {
 
 /// Stores three messages, sends the first back as a dead letter and commits the offset after it.
 fn consume_over_remoting(cluster: &Cluster) {
-    let address = cluster.address(&cluster.leader("--broker-group broker-a"), "api");
+    let address = cluster.address(&cluster.leader("--brokerName broker-a"), "api");
     block_on(async {
         let mut connection = mq_remoting::Client::connect(&address).await.expect("connects");
         let mut call = async |code, fields: &str| {
