@@ -91,7 +91,8 @@ fn gauges_follow_the_traffic_and_every_shipped_query_matches_the_scrape() {
     ] {
         wait_until(arguments, || cluster.admin(arguments).ok().is_ok());
     }
-    let deleted = r#"absent({consumer_group="failing"}) * on () absent({topic=~"reminders|payments"})"#;
+    let deleted =
+        r#"absent({job="raftmq",consumer_group="failing"}) * on () absent({topic=~"reminders|payments"})"#;
     prometheus.await_values(&[(deleted, 1)]);
 }
 
