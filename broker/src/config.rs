@@ -45,7 +45,7 @@ pub struct Config {
     pub raft_listen: String,
     /// Listen address for the HTTP endpoint `/metrics`. Default 0.0.0.0:5557.
     pub metrics_listen: String,
-    /// Listen address for the web console and the HTTP probes `/livez` and `/readyz`. Default 0.0.0.0:8082.
+    /// Listen address for the web console and the HTTP probes `/livez`, `/readyz` and `/restartz`. Default 0.0.0.0:8082.
     pub admin_listen: String,
     /// Create unknown topics on first use (route query, send or receive). Default false.
     pub auto_create_topics: bool,

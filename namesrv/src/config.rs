@@ -31,7 +31,7 @@ pub struct Config {
     pub api_listen: String,
     /// Listen address for Raft replication between name servers, and of witnesses. Default 0.0.0.0:9878.
     pub raft_listen: String,
-    /// Listen address for the HTTP endpoints `/metrics`, `/livez` and `/readyz`. Default 0.0.0.0:9879.
+    /// Listen address for the HTTP endpoints `/metrics`, `/livez`, `/readyz` and `/restartz`. Default 0.0.0.0:9879.
     pub metrics_listen: String,
     /// On an empty data directory, wait to be added to the existing name servers with `mqadmin addMember`
     /// instead of bootstrapping a new group; likewise for each witness without a directory. Ignored for groups that

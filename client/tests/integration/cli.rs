@@ -118,6 +118,10 @@ fn connected_clients_are_shown_once_with_their_nodes() {
     }
     assert!(assert_exit(&run(&mock, &["producerConnection", "-t", TOPIC]), 0).contains("writer"));
     assert_exit(&run(&mock, &["consumerConnection", "-g", "missing"]), 3);
+    for (group, is_listed) in [(TOPIC, true), ("other", false)] {
+        let output = assert_exit(&run(&mock, &["producerConnection", "-g", group, "-t", TOPIC]), 0);
+        assert_eq!(output.contains("writer"), is_listed, "{group}");
+    }
     assert_exit(&run(&mock, &["producerConnection", "-t", "nothing"]), 3);
     mock.kill(2);
     let output = run(&mock, &[&consumers[..], &["--json"]].concat());

@@ -22,8 +22,27 @@ impl AdminService {
         cx: &RequestContext,
         request: &ListClientsRequest,
     ) -> Result<ListClientsResponse> {
-        traced(cx, "list_clients", async { list(&self.broker.clients, &self.broker.config.node, request) })
-            .await
+        traced(cx, "list_clients", async {
+            let mut response = list(&self.broker.clients, &self.broker.config.node, request)?;
+            if matches!(request.of, Some(Of::Topic(_))) {
+                self.add_producer_groups(&mut response.clients);
+            }
+            Ok(response)
+        })
+        .await
+    }
+
+    /// `clients` are ordered by id.
+    fn add_producer_groups(&self, clients: &mut [ConnectedClient]) {
+        for session in self.broker.sessions.local().iter().map(|session| session.info()) {
+            if let Ok(position) = clients.binary_search_by(|client| client.client_id.cmp(&session.client_id))
+            {
+                let groups = &mut clients[position].producer_groups;
+                groups.extend(session.producer_groups);
+                groups.sort_unstable();
+                groups.dedup();
+            }
+        }
     }
 
     /// Lists the producers and consumers that are known to this node.
@@ -79,5 +98,6 @@ fn client_info(client_id: String, client: Client, local_node: &str) -> Connected
         heard_ms_ago,
         subscriptions: topics.into_iter().filter(|_| consumer).map(subscription).collect(),
         left_out: omitted_topics,
+        producer_groups: Vec::new(),
     }
 }

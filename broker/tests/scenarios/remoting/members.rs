@@ -596,6 +596,7 @@ async fn clients_appear_in_listings_and_metrics() {
         assert_eq!(found.collect::<Vec<_>>(), [("app@1", "JAVA", "4.9.8", client_type as i32)]);
     }
     assert!(listed(group("g")).await[0].subscriptions.iter().any(|one| one.expression == "a || b"));
+    assert!(listed(Of::Topic("t".into())).await[0].producer_groups.contains(&"p".to_owned()));
     let mut registry = prometheus_client::registry::Registry::default();
     cluster.brokers[0].register_metrics(&mut registry);
     wait_until("the metrics count two consumers and a producer", async || {

@@ -32,6 +32,9 @@ pub(crate) struct ProducerConnection {
     /// Topic name
     #[arg(short = 't', long = "topic")]
     topic: String,
+    /// List only this producer group; as in RocketMQ, that of a gRPC producer is the topic's name
+    #[arg(short = 'g', long = "producerGroup")]
+    producer_group: Option<String>,
     /// Namespace of the topic
     #[arg(long, default_value = "")]
     namespace: String,
@@ -71,9 +74,15 @@ pub(crate) async fn consumers(options: &GlobalOptions, arguments: ConsumerConnec
 }
 
 pub(crate) async fn producers(options: &GlobalOptions, arguments: ProducerConnection) -> CliResult {
-    let ProducerConnection { topic, namespace } = arguments;
+    let ProducerConnection { topic, producer_group, namespace } = arguments;
     let admin = options.admin()?;
-    let found = admin.producers(&namespace, &topic).await?;
+    let mut found = admin.producers(&namespace, &topic).await?;
+    if let Some(group) = producer_group {
+        found.clients.retain(|entry| match entry.client.producer_groups.as_slice() {
+            [] => group == topic,
+            groups => groups.contains(&group),
+        });
+    }
     let text = names::resource_key(&namespace, &topic);
     if found.clients.is_empty() {
         let copies = topics::copies(&BrokerGroups::list(options, &[]).await?, &namespace, &topic).await;

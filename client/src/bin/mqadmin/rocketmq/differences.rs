@@ -50,7 +50,6 @@ pub(super) const FLAGS: &[Flag] = &[
     flag(&["deleteSubGroup"], &["-r", "--removeOffset"], Only(&["true"], "offsets are always deleted with their consumer group")),
     flag(PRINT, &["-c", "--charsetName"], UTF_8),
     flag(&["printMsg"], &["-l", "--lmqParentTopic"], NO_LMQ),
-    flag(&["producerConnection"], &["-g", "--producerGroup"], Unsupported("producers are selected by topic only; omit it")),
     flag(BY_ID, &["-g", "--consumerGroup", "-d", "--clientId"], Unsupported("a message cannot be pushed to one client; `mqadmin explain` shows its state in a consumer group")),
     flag(&["queryMsgById"], &["-s", "--sendMessage"], Only(&["false"], "use `mqadmin sendMessage` or `mqadmin dead-letter redrive`")),
     flag(&["queryMsgById"], &["-u", "--unitName"], Unsupported(NO_UNITS)),
