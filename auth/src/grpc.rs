@@ -72,6 +72,10 @@ impl GuardedRoutes {
         if let Err(denial) = self.guard.authorize(&caller, rule.name, &requirement) {
             return Ok(encoding.reject(denial));
         }
+        // A backup changes nothing, but exports all data.
+        if rule.name == "CopyGroup" {
+            AuditedChange::new(caller.clone(), rule.name, String::new()).finish(true, 0);
+        }
         head.extensions.insert(caller.clone());
         let response = self.routes.call(Request::from_parts(head, body));
         match rule {

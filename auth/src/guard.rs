@@ -153,6 +153,12 @@ impl Guard {
         !self.enforces(requirement) || self.decide(caller, requirement).is_ok()
     }
 
+    /// Returns whether the caller has proved to be a node or a Super user, whether or not the mode demands it.
+    pub fn is_trusted(&self, caller: &Caller) -> bool {
+        matches!(caller.identity, Identity::Node)
+            || (self.is_enabled() && self.decide(caller, &Requirement::SUPER).is_ok())
+    }
+
     /// Identifies the sender of an HTTP request by its Basic credentials.
     fn authenticate_basic(&self, authorization: Option<&str>, peer: SocketAddr) -> Caller {
         let basic = authorization.and_then(|header| header.split_once(' '));

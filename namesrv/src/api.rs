@@ -30,6 +30,7 @@ use mq_remoting::server::IDLE_TIMEOUT;
 use tokio::sync::Semaphore;
 use tonic::codegen::http;
 use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
 
 use self::remoting::RemotingApi;
 use crate::config::Config;
@@ -95,7 +96,7 @@ fn routes(node: &Arc<Node>, config: &Config) -> Routes {
         )
         .add_service(AclSyncServer::new(acl::AclApi { node: node.clone() }))
         .add_service(members)
-        .add_service(backup)
+        .add_service(InterceptedService::new(backup, acl::protect_secrets(node.clone())))
         .add_service(SettingsAdminServer::new(settings::SettingsApi::new(config)))
         .add_service(RegistryAdminServer::new(registry::RegistryApi { node: node.clone() }))
         .add_service(messaging.max_decoding_message_size(REQUEST_BYTES_MAX))

@@ -20,7 +20,7 @@ use crate::state_machine::{FAMILIES, GROUPS, KV};
 /// See [`Restore::run`].
 pub fn restore(config: &Config, from: &Path) -> Result<(), Box<dyn Error>> {
     let (data, groups, make_apply) = (&config.data, vec![config.group()], make_apply(config));
-    Restore { from, data, groups, name_server: true, families: FAMILIES, make_apply, detach }.run()
+    Restore { from, data, groups, name_server: true, families: FAMILIES, make_apply, detach: &detach }.run()
 }
 
 /// Returns the commands that delete every address of the source's brokers, which may still run. The restored brokers

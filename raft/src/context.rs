@@ -40,6 +40,8 @@ pub(crate) struct Context {
     pub running: RwLock<Option<Arc<Running>>>,
     /// Held while a snapshot is received. After the disk ran full, holds the earliest time of the next attempt.
     pub installing: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    /// Held by each blocking operation on the staged snapshot, which may outlive a cancelled transfer.
+    pub staging: Arc<tokio::sync::Mutex<()>>,
     pub transfers: Transfers,
     /// The last round of term probes for ReadIndex. Concurrent reads share a round.
     pub last_term_probe: tokio::sync::Mutex<Option<TermProbe>>,

@@ -140,6 +140,7 @@ fn backup_under_load_restores_into_a_new_cluster_beside_the_source() {
     source.admin("group create --group live").run();
     let load = Load::start(&source, "orders", "live", 0, 100);
     populate(&source);
+    source.admin("updateBrokerConfig -c local -k retention.file_reserved_s -v 7777").run();
     let dir = source.scratch("backup");
     let mut as_app = source.admin("backup --to");
     as_app
@@ -171,6 +172,7 @@ fn backup_under_load_restores_into_a_new_cluster_beside_the_source() {
         copy.admin(&format!("joinNode --node {node} --raftAddr {} {option}", copy.address(node, "raft")))
             .run();
     }
+    assert!(!copy.admin("getBrokerConfig").run().contains("7777"), "the longer period of the file applies");
     assert_populated(&copy);
     wait_until("every acknowledged message is delivered", || {
         received.extend(copy.receive("--topic orders --group readers --wait 500ms"));

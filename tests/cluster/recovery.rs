@@ -113,6 +113,9 @@ fn lost_name_servers_are_rebuilt_from_the_brokers() {
     cluster.kill(&name_servers);
     for node in name_servers {
         cluster.wipe(node);
+        cluster.edit_config(node, |config| {
+            config.replace("[auth]\nmode = \"required\"", "[auth]\nmode = \"permissive\"")
+        });
         cluster.start_node(node, None);
     }
     server(&cluster, "b1", "restore-users").run();
@@ -123,6 +126,14 @@ fn lost_name_servers_are_rebuilt_from_the_brokers() {
             .is_some_and(|route| array(&route["groups"]).len() == 3)
     });
     assert_eq!([users("listUser"), users("listAcl")], expected);
+    // Permissive name servers serve an anonymous caller, except for the secrets.
+    let anonymous = |args| {
+        let mut admin = cluster.admin(args);
+        admin.env_remove("MQADMIN_ACCESS_KEY").env_remove("MQADMIN_SECRET_KEY");
+        admin
+    };
+    anonymous("listUser").run();
+    anonymous("backup --to").arg(cluster.scratch("backup")).exits(5, "secrets");
     cluster.send("orders", 51..=100);
     cluster.admin("group create --group billing").run();
     assert_exactly_once(&cluster.receive("--topic orders --group billing"), 100);

@@ -27,7 +27,7 @@ pub(crate) mod redrive;
 mod retention;
 pub(crate) mod schedule;
 pub(crate) mod send_back;
-mod settings;
+pub(crate) mod settings;
 mod topics;
 pub(crate) mod transactions;
 pub(crate) mod types;

@@ -17,7 +17,7 @@ pub(super) const SETTING_PREFIX: &[u8] = b"setting/";
 pub(crate) struct StoredSettings(BTreeMap<String, String>);
 
 impl StoredSettings {
-    pub(super) fn load(state: &dyn State) -> Result<Self, MachineError> {
+    pub(crate) fn load(state: &dyn State) -> Result<Self, MachineError> {
         let mut values = BTreeMap::new();
         load_prefix(state, META, SETTING_PREFIX, |key, value| {
             values.insert(str::from_utf8(key).ok()?.to_owned(), str::from_utf8(value).ok()?.to_owned());

@@ -13,6 +13,7 @@ use mq_protocol::cluster::{
     ChangeAclRequest, ChangeAclResponse, GetAclTableRequest, GetAclTableResponse, ListUsersRequest,
     ListUsersResponse, NameAclResult,
 };
+use tonic::service::Interceptor;
 use tonic::{Request, Response, Status};
 
 use super::context::RequestContext;
@@ -33,6 +34,20 @@ pub(crate) struct AclApi {
 
 fn no_such_user(name: &str) -> NameError {
     NameError::NotFound(format!("user {name} does not exist"))
+}
+
+/// Guards a service that reveals the users' secrets, also while `auth.mode` enforces nothing.
+pub(super) fn protect_secrets(node: Arc<Node>) -> impl Interceptor + Clone {
+    move |request: Request<()>| {
+        let is_open = !node.guard.is_enabled() && node.state.read().users.revision() == 0;
+        let caller = request.extensions().get::<mq_auth::Caller>();
+        if is_open || caller.is_some_and(|caller| node.guard.is_trusted(caller)) {
+            return Ok(request);
+        }
+        Err(Status::permission_denied(
+            "a backup of the name servers contains the users' secrets, so it needs a Super user or a node certificate",
+        ))
+    }
 }
 
 impl AclApi {

@@ -28,8 +28,8 @@ const HARMLESS: [&str; 5] = ["LOCK", DataLock::RESTORING, "headroom", "tls", "lo
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 
-/// Returns the commands that remove the source's addresses from a state at the given feature level.
-pub type Detach = fn(&dyn State, u32) -> Result<Vec<EncodedItem>>;
+/// Returns the commands that adapt a state at the given feature level to its new cluster.
+pub type Detach<'a> = &'a dyn Fn(&dyn State, u32) -> Result<Vec<EncodedItem>>;
 
 /// A request to restore groups into the empty data directory of a stopped node.
 pub struct Restore<'a> {
@@ -46,7 +46,7 @@ pub struct Restore<'a> {
     /// Opens a group's state.
     pub make_apply: MakeApply,
     /// Separates a restored state from its source.
-    pub detach: Detach,
+    pub detach: Detach<'a>,
 }
 
 impl std::fmt::Debug for Restore<'_> {

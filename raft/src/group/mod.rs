@@ -151,6 +151,7 @@ impl RaftGroup {
             stopping: AtomicBool::new(false),
             running: RwLock::new(None),
             installing: tokio::sync::Mutex::default(),
+            staging: Arc::default(),
             transfers: Transfers::default(),
             last_term_probe: tokio::sync::Mutex::default(),
         };

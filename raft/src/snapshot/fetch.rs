@@ -72,7 +72,7 @@ pub(crate) async fn fetch(
     let (files, local_log, cancelled) = (cx.files.clone(), local_log.clone(), cancel.0.clone());
     // Preparing reads all local data, which takes time proportional to the log size.
     let prepared = tokio::select! {
-        prepared = blocking(move || Staging::prepare(&files, manifest, &local_log, &cancelled)) => prepared,
+        prepared = blocking(cx, move || Staging::prepare(&files, manifest, &local_log, &cancelled)) => prepared,
         never = keep_offer_alive(cx, sender, offer) => match never {},
     };
     let staging = clean_if_failed(cx, prepared)?;
@@ -101,10 +101,16 @@ fn clean_if_failed<T>(cx: &Context, result: Result<T, FetchError>) -> Result<T, 
     result
 }
 
-/// Runs blocking work. Only I/O errors count as local failures.
+/// Runs blocking work, after that of an earlier, cancelled transfer has ended. Only I/O errors count as local failures.
 async fn blocking<T: Send + 'static>(
+    cx: &Context,
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, FetchError> {
+    let exclusive = cx.staging.clone().lock_owned().await;
+    let work = move || {
+        let _exclusive = exclusive;
+        work()
+    };
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) if error.is_no_space() => Err(FetchError::NoSpace(error.to_string())),
@@ -219,7 +225,7 @@ async fn fetch_rest<W: PartWriter>(
             )));
         }
         progress.add(data.len() as u64);
-        writer = blocking(move || writer.write(&data).map(|()| writer)).await?;
+        writer = blocking(cx, move || writer.write(&data).map(|()| writer)).await?;
     }
     Ok(writer)
 }
@@ -236,17 +242,17 @@ async fn fetch_part(
     match part {
         Part::Segment(at) => {
             let end = staging.manifest().segments[at].end.0;
-            let writer = blocking(move || for_open.segment(at)).await?;
+            let writer = blocking(cx, move || for_open.segment(at)).await?;
             let writer =
                 fetch_rest(cx, sender, offer, WirePart::Segment(at as u32), progress, writer, end).await?;
-            blocking(move || for_finish.finish_segment(at, &writer)).await
+            blocking(cx, move || for_finish.finish_segment(at, &writer)).await
         }
         Part::File(at) => {
             let end = staging.manifest().files[at].len;
-            let writer = blocking(move || for_open.file(at)).await?;
+            let writer = blocking(cx, move || for_open.file(at)).await?;
             let writer =
                 fetch_rest(cx, sender, offer, WirePart::File(at as u32), progress, writer, end).await?;
-            blocking(move || for_finish.finish_file(at, &writer)).await
+            blocking(cx, move || for_finish.finish_file(at, &writer)).await
         }
     }
 }

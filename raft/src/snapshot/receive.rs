@@ -25,6 +25,7 @@ use super::progress::Progress;
 use crate::config::NodeId;
 use crate::context::{Owner, Running};
 use crate::network::convert;
+use crate::network::local::KnownMember;
 use crate::types::{Vote, entry_id};
 use crate::witness;
 
@@ -130,6 +131,11 @@ async fn receive(
             return Err(unavailable(error));
         }
     };
+    // A new member knows no peer yet, and needs one if the installed state turns out to be corrupt.
+    if cx.endpoint.local.peers().is_empty() {
+        let known = KnownMember { node: format!("node {from}"), raft_address, ..KnownMember::default() };
+        cx.endpoint.local.set_members([(from, known)].into());
+    }
     let replace = move |files: &GroupFiles, log: &CommitLog| staging.install(log, files.vote());
     install(&owner, running, last, leader, replace).await
 }
