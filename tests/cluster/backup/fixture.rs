@@ -100,7 +100,7 @@ fn released_backup_restores_and_damaged_ones_are_rejected() {
 #[ignore = "writes a fixture"]
 fn generate_backup_fixture() {
     let archive = std::env::var_os("FIXTURE_FILE").expect("FIXTURE_FILE must name the archive to write");
-    let cluster = source_builder().start();
+    let cluster = source_builder().secure().start();
     populate(&cluster);
     let dir = cluster.scratch("backup");
     cluster.admin("backup --to").arg(&dir).run();
