@@ -13,7 +13,7 @@ use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::survey::{BrokerGroups, Gaps};
 use crate::time::TimeArgument;
-use crate::{output, queues};
+use crate::{output, printable, queues};
 
 /// The brokers to search.
 #[derive(Debug, Args)]
@@ -160,7 +160,10 @@ pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> Cl
         let QueueRecord { offset, log_offset, store_time, message_id, .. } =
             message.record.clone().unwrap_or_default();
         let numbers = [u64::from(message.queue), offset, log_offset, store_time];
-        [message_id, group.clone()].into_iter().chain(numbers.map(|number| number.to_string())).collect()
+        [printable::text(message_id), group.clone()]
+            .into_iter()
+            .chain(numbers.map(|number| number.to_string()))
+            .collect()
     });
     let heading = ["MESSAGE ID", "BROKER GROUP", "QUEUE", "OFFSET", "LOG OFFSET", "STORED (MS)"];
     output::table(&heading, rows.collect())?;

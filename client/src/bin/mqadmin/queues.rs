@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::output;
 use crate::survey::{BrokerGroups, Survey};
+use crate::{output, printable};
 
 #[derive(Debug, Args)]
 pub(crate) struct TopicStatus {
@@ -124,7 +124,7 @@ pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &Qu
     if options.json {
         return output::json(&as_json(topic, queue, record));
     }
-    output::line(format!("message id   {}", record.message_id))?;
+    output::line(format!("message id   {}", printable::text(&record.message_id)))?;
     output::line(format!("topic        {topic}"))?;
     output::line(format!("queue        {queue}"))?;
     output::line(format!("offset       {}", record.offset))?;
@@ -133,10 +133,10 @@ pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &Qu
     let mut properties: Vec<_> = record.properties.iter().collect();
     properties.sort();
     for (key, value) in properties {
-        output::line(format!("property     {key}={value}"))?;
+        output::line(printable::text(format!("property     {key}={value}")))?;
     }
     output::line(format!("body         {} bytes", record.body.len()))?;
-    output::line(&record.body)
+    output::line(printable::text(&record.body))
 }
 
 async fn message_at(admin: &Admin, arguments: &QueryByOffset) -> CliResult<QueueRecord> {
