@@ -19,7 +19,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 fn messages_are_inspected_and_redriven() {
     let cluster = Cluster::builder().three_groups().secure().set("limits.invisible_ms_min", "1000").start();
     std::thread::scope(|scope| {
-        for check in [lag, stored_messages, redrive, ordered_messages, pending_messages] {
+        for check in [lag, stored_messages, redrive, ordered_messages, ordered_letters, pending_messages] {
             let cluster = &cluster;
             scope.spawn(move || check(cluster));
         }
@@ -101,7 +101,10 @@ fn stored_messages(cluster: &Cluster) {
         producer.send(Message::new("stored", &b"\x1b[2J\xff\xc2\x9b"[..])).await.expect("stored");
     });
     cluster.admin("tail -t stored --no-follow --last 1").exits(0, r"\u{1b}[2J\xff\u{9b}");
-    assert_eq!(lines(&tail("--last 1"))[0]["body_hex"], "1b5b324affc29b");
+    let last = &lines(&tail("--last 1"))[0];
+    assert_eq!(last["body_hex"], "1b5b324affc29b");
+    let id = last["message_id"].as_str().expect("an id");
+    cluster.admin("--timeout 20s queryMsgById -t stored -i").arg(id).exits(0, r"\u{1b}[2J\xff\u{9b}");
     cluster.admin("tail -t absent").exits(3, "absent");
 }
 
@@ -192,6 +195,21 @@ fn ordered_messages(cluster: &Cluster) {
     cluster.admin("explain -t ledger -g clerks -k absent").exits(3, "no such message");
 }
 
+fn ordered_letters(cluster: &Cluster) {
+    let topic = "topic create --topic moving --broker-group broker-a";
+    cluster.admin(&format!("{topic} --queues 1 --type FIFO")).run();
+    cluster.admin("group create --group movers --ordered --max-attempts 1").run();
+    cluster.admin("send -t moving --body 1 --message-group account").run();
+    cluster.receive("-t moving -g movers --max 1 --wait 20s --no-ack --invisible 1s");
+    let pending = || cluster.admin("--timeout 20s dead-letter list -g movers").json()["pending"].clone();
+    wait_until("the message is a dead letter", || pending() == 1);
+    let redrive = "--timeout 20s dead-letter redrive -g movers --all";
+    cluster.admin(&format!("{topic} --perm 4")).run();
+    cluster.admin(redrive).exits(1, "is read-only");
+    cluster.admin(&format!("{topic} --perm 6")).run();
+    assert_eq!(cluster.admin(redrive).json()["redriven"], 1);
+}
+
 fn pending_messages(cluster: &Cluster) {
     cluster.admin("topic create --topic later --type DELAY").run();
     cluster.admin("topic create --topic payments --type TRANSACTION").run();
@@ -263,8 +281,8 @@ impl Remoting {
         Some((record.physical_offset, record.reconsume_times))
     }
 
-    fn send_back(&self, offset: u64, delay_level: i32) {
-        let fields = format!("group=own offset={offset} delayLevel={delay_level}");
+    fn send_back(&self, group: &str, offset: u64, delay_level: i32) {
+        let fields = format!("group={group} offset={offset} delayLevel={delay_level}");
         assert_eq!(self.call(request::CONSUMER_SEND_MSG_BACK, &fields, |frame| frame).code, 0);
     }
 }
@@ -294,7 +312,7 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
         client.send("jobs", &format!("UNIQ_KEY={id} TAGS=red"), "");
     }
     for (offset, delay_level) in [(0, -1), (1, 18)] {
-        client.send_back(client.pull("own", "jobs", offset).expect("a message").0, delay_level);
+        client.send_back("own", client.pull("own", "jobs", offset).expect("a message").0, delay_level);
     }
     // An orderly consumer stores a copy instead, which becomes a dead letter if it has too many retries.
     client.send("%RETRY%own", "UNIQ_KEY=COPY TAGS=red RETRY_TOPIC=jobs", "j=17 l=16");
@@ -313,6 +331,16 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
     assert_eq!(client.pull("own", "%RETRY%own", 0).expect("the copy").1, 0);
     let (offset, retries) = client.pull("own", "jobs", 2).expect("the redriven message");
     assert_eq!(retries, 0);
-    client.send_back(offset, -1);
+    client.send_back("own", offset, -1);
     wait_until("it is a new dead letter", || admin("dead-letter list -g own")["pending"] == 1);
+
+    // This group does not consume the letter's original topic.
+    client.send_back("other", client.pull("other", "%DLQ%own", 2).expect("the letter").0, -1);
+    wait_until("it fails in the other group", || admin("dead-letter list -g other")["pending"] == 1);
+    command(bin_dir().join("mqadmin"), &format!("--broker {api} dead-letter redrive -g other --all"))
+        .exits(1, "%RETRY%other");
+    // A retry in two hours creates the topic.
+    client.send_back("other", client.pull("other", "jobs", 1).expect("a message").0, 18);
+    assert_eq!(admin("dead-letter redrive -g other --all")["redriven"], 1);
+    assert_eq!(client.pull("other", "%RETRY%other", 0).expect("the redriven message").1, 0);
 }

@@ -12,6 +12,7 @@ use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
 use mq_protocol::message::tag::addressed;
 use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
+use mq_protocol::topic_type::takes_fifo;
 use mq_store::item::EncodedItem;
 use mq_store::{QueueId, Term, Unit};
 
@@ -36,6 +37,7 @@ pub(crate) struct Letter {
 
 /// The dead letters of a consumer group. They are all in queue 0 of its dead-letter topic.
 pub(crate) struct DeadLetterQueue {
+    broker_group: String,
     view: StateView,
     consumer: Arc<SubscriptionGroup>,
     pub topic: Arc<Topic>,
@@ -44,9 +46,10 @@ pub(crate) struct DeadLetterQueue {
 
 impl DeadLetterQueue {
     /// Returns `None` if the consumer group has never had a dead letter.
-    pub(crate) fn of(view: &StateView, consumer: Arc<SubscriptionGroup>) -> Option<Self> {
+    pub(crate) fn of(broker_group: &str, view: &StateView, consumer: Arc<SubscriptionGroup>) -> Option<Self> {
         let topic = view.topic(&consumer.namespace, &dead_letter_topic(&consumer))?;
-        Some(Self { view: view.clone(), consumer, id: QueueId::new(topic.id, topic.incarnation, 0), topic })
+        let id = QueueId::new(topic.id, topic.incarnation, 0);
+        Some(Self { broker_group: broker_group.to_owned(), view: view.clone(), consumer, id, topic })
     }
 
     /// Restricts `offsets` to those in the queue.
@@ -102,7 +105,7 @@ impl DeadLetterQueue {
             store_time: stored.store_time,
             redriven: self.view.shared().redriven.read().contains(self.id, offset),
         };
-        let queue = match self.destination(stored, &record)? {
+        let queue = match self.destination(stored, &record, &info.message_group)? {
             Ok(queue) => queue,
             Err(reason) => return Ok(Letter { info, pointer: Err(reason) }),
         };
@@ -132,6 +135,7 @@ impl DeadLetterQueue {
         &self,
         stored: &StoredMessage,
         record: &Record<'_>,
+        message_group: &str,
     ) -> Result<Result<QueueId, String>, BrokerError> {
         let records = &self.view.shared().records;
         let item = records.read(stored.physical_offset)?.filter(|item| item.kind == command::POINTER);
@@ -149,22 +153,50 @@ impl DeadLetterQueue {
                 (self.view.topic_by_id(message.trailer.topic_id), record.queue_id)
             }
         };
-        Ok(match topic {
-            None => Err(TOPIC_DELETED.to_owned()),
-            // A remoting consumer that did not send the message back has stored a copy of it as the letter.
-            Some(topic) if delivered_from.is_none() && topic.id == self.topic.id => {
-                let name = format!("{RETRY_PREFIX}{}", self.consumer.name);
-                let reason =
-                    format!("the retry topic {name:?} does not exist; start a consumer of the group");
-                let topic = self.view.topic(&self.consumer.namespace, &name);
-                topic.map(|topic| QueueId::new(topic.id, topic.incarnation, 0)).ok_or(reason)
-            }
-            Some(topic) if topic.name.starts_with(DEAD_LETTER_PREFIX) => {
-                Err(format!("it failed in the dead-letter topic {:?}", topic.name))
-            }
-            // A topic that was deleted and created again may have fewer queues.
-            Some(topic) => Ok(QueueId::new(topic.id, topic.incarnation, queue % topic.queues.max(1))),
-        })
+        let Some(topic) = topic else { return Ok(Err(TOPIC_DELETED.to_owned())) };
+        // A remoting consumer that did not send the message back has stored a copy of it as the letter.
+        if delivered_from.is_none() && topic.id == self.topic.id {
+            return Ok(self.retry_queue());
+        }
+        if topic.name.starts_with(DEAD_LETTER_PREFIX) {
+            return Ok(Err(format!("it failed in the dead-letter topic {:?}", topic.name)));
+        }
+        // A topic that was deleted and created again may have fewer queues.
+        let queue = QueueId::new(topic.id, topic.incarnation, queue % topic.queues.max(1));
+        // A send-back does not record its queue. The group may have read the message in another's dead-letter topic.
+        let key = ProgressKey { group: self.consumer.key(), queue };
+        if delivered_from.is_none() && self.view.shared().deliveries.lock().progress(&key).is_none() {
+            return Ok(self.retry_queue());
+        }
+        Ok(self.check_owner(&topic, message_group).map(|()| queue))
+    }
+
+    fn retry_queue(&self) -> Result<QueueId, String> {
+        let name = format!("{RETRY_PREFIX}{}", self.consumer.name);
+        let topic = self.view.topic(&self.consumer.namespace, &name);
+        topic
+            .map(|topic| QueueId::new(topic.id, topic.incarnation, 0))
+            .ok_or_else(|| format!("the retry topic {name:?} does not exist; start a consumer of the group"))
+    }
+
+    /// Fails if another broker group has, or may be about to get, the message group. Both would deliver from it at once.
+    fn check_owner(&self, topic: &Topic, message_group: &str) -> Result<(), String> {
+        if message_group.is_empty() || !takes_fifo(topic.message_type) {
+            return Ok(());
+        }
+        let (name, here) = (&topic.name, &self.broker_group);
+        if !topic.placement.is_empty() && !topic.placement.contains(here) {
+            return Err(format!(
+                "the message groups of topic {name:?} have moved out of broker group {here:?}; send the message again"
+            ));
+        }
+        // A drain makes the copy read-only before it changes the placement.
+        if !topic.writable() {
+            return Err(format!(
+                "topic {name:?} is read-only in broker group {here:?}, so its message groups may be moving"
+            ));
+        }
+        Ok(())
     }
 }
 

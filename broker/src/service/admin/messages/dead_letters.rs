@@ -84,7 +84,7 @@ fn open(group: &BrokerGroup, namespace: &str, name: &str) -> Result<Option<DeadL
     let view = &group.open()?.view;
     let consumer =
         view.group(namespace, name).ok_or_else(|| BrokerError::UnknownGroup { group: name.to_owned() })?;
-    Ok(DeadLetterQueue::of(view, consumer))
+    Ok(DeadLetterQueue::of(&group.name, view, consumer))
 }
 
 fn check_selection(request: &RedriveDeadLettersRequest) -> Result<(), InvalidRequest> {
