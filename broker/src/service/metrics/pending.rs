@@ -1,6 +1,8 @@
 //! Gauges of delayed messages and half messages. The state counts them only per broker group, so the leader scans their
 //! schedules, one page per sample.
 
+use std::time::{Duration, Instant};
+
 use mq_store::StoreError;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::registry::Registry;
@@ -17,6 +19,8 @@ use crate::state::schedule::{Entry, ScheduleView};
 use crate::state::send_back::SentBack;
 
 const PAGE_ENTRIES: usize = 20_000;
+/// The pause after a pass is a millisecond per entry up to this limit, so that only small schedules are read every second.
+const PASS_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// RocketMQ's intervals of the time until delivery.
 const TIMER_BOUNDS_S: [u64; 8] = [5, 60, 300, 900, 3_600, 14_400, 28_800, 86_400];
 
@@ -72,16 +76,19 @@ impl Counts {
 #[derive(Debug, Default)]
 struct Scan {
     resume_at: Vec<u8>,
+    paused_until: Option<Instant>,
     partial: Counts,
     /// The result of the last complete pass. A topic stays in it, with 0, after its last message has left.
     counts: Counts,
 }
 
 impl Scan {
-    /// Reads the next page. Blocks on disk I/O.
+    /// Reads the next page, unless the last pass is recent. Blocks on disk I/O.
     fn advance(&mut self, schedule: &ScheduleView, now: u64) -> Result<(), StoreError> {
         if schedule.len() == 0 {
             self.partial = Counts::default();
+        } else if self.paused_until.is_some_and(|until| Instant::now() < until) {
+            return Ok(());
         } else {
             let (entries, next) =
                 schedule.scan_page(&self.resume_at, (PAGE_ENTRIES, PAGE_ENTRIES), |_| true)?;
@@ -92,6 +99,7 @@ impl Scan {
             }
         }
         self.resume_at.clear();
+        self.paused_until = Some(Instant::now() + Duration::from_millis(schedule.len()).min(PASS_PAUSE_MAX));
         let previous = std::mem::replace(&mut self.counts, std::mem::take(&mut self.partial));
         for topic in previous.topics.into_keys() {
             self.counts.topics.entry(topic).or_default();

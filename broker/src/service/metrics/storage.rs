@@ -19,6 +19,8 @@ use crate::service::admin::{AdminService, Storage};
 
 /// Finding the oldest message reads from every queue that has one.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
+/// Shorter while no message is stored, so that the first one shows soon.
+const MEASURE_INTERVAL_EMPTY: Duration = Duration::from_secs(5);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 define_metrics! {
@@ -64,7 +66,7 @@ impl StorageMetrics {
     pub(super) async fn sample(&self, admin: &AdminService, node_id: &str, measured: &mut Measurements) {
         for group in admin.broker.cluster.groups.iter() {
             let is_recent = |(at, storage): &(Instant, Storage)| {
-                storage.oldest_ms.is_some() && at.elapsed() < MEASURE_INTERVAL
+                at.elapsed() < storage.oldest_ms.map_or(MEASURE_INTERVAL_EMPTY, |_| MEASURE_INTERVAL)
             };
             if group.open().is_err() || measured.get(&group.name).is_some_and(is_recent) {
                 continue;
