@@ -105,7 +105,7 @@ impl Progress {
             progress.add(&broker_group, response);
         }
         complete.retain(|broker_group| !progress.unconsumed_in(broker_group).is_empty());
-        progress.add_unconsumed(admin, cx, complete, request.with_clients).await?;
+        progress.add_unconsumed(admin, cx, complete, request.with_clients).await;
         progress.groups.retain(|(_, name), _| !name.starts_with(mq_protocol::names::RETIRED_PREFIX));
         Ok(progress)
     }
@@ -146,8 +146,14 @@ impl Progress {
         cx: &RequestContext,
         broker_groups: Vec<String>,
         with_clients: bool,
-    ) -> Result<()> {
-        let listed = gather(admin, cx, broker_groups, &ListTopicsRequest::default()).await?;
+    ) {
+        let listed = match gather(admin, cx, broker_groups, &ListTopicsRequest::default()).await {
+            Ok(listed) => listed,
+            Err(error) => {
+                self.gaps.push(format!("The lag may be incomplete: {error}."));
+                return;
+            }
+        };
         let mut calls = Vec::new();
         for (broker_group, response) in &listed.found {
             let copies =
@@ -178,6 +184,5 @@ impl Progress {
         self.gaps
             .extend(failures.iter().map(|(name, error)| format!("Incomplete result from {name}: {error}.")));
         self.gaps.extend(listed.gaps);
-        Ok(())
     }
 }
