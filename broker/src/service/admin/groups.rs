@@ -109,10 +109,10 @@ fn list(
         let named = view.group(&request.namespace, &request.name).map(|group| info(&group));
         return Ok(ListSubscriptionGroupsResponse { result: Some(ok(false)), groups: Vec::from_iter(named) });
     }
-    let mut consumed_topics = consumed_topics(view);
+    let mut topics_with_offsets = topics_with_offsets(view);
     let filter_conflicts = group.open()?.consumer.filter_conflicts();
     let groups = view.groups().into_iter().map(|group| {
-        let topics = consumed_topics.remove(&(group.id, group.incarnation)).unwrap_or_default();
+        let topics = topics_with_offsets.remove(&(group.id, group.incarnation)).unwrap_or_default();
         let mut info = info(&group);
         info.unordered_fifo_topics = topics_losing_order(view, &group, topics);
         let own = filter_conflicts
@@ -126,7 +126,7 @@ fn list(
 
 /// Returns the ids of the topics in which each consumer group has an offset, keyed by group id and
 /// incarnation.
-fn consumed_topics(view: &StateView) -> BTreeMap<(u32, u32), BTreeSet<u32>> {
+fn topics_with_offsets(view: &StateView) -> BTreeMap<(u32, u32), BTreeSet<u32>> {
     let keys = view.shared().deliveries.lock().keys();
     let mut topics: BTreeMap<(u32, u32), BTreeSet<u32>> = BTreeMap::new();
     for key in keys {
