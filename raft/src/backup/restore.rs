@@ -87,7 +87,7 @@ impl Restore<'_> {
             println!("{}: in the backup, but not restored on this node", group.name);
         }
         println!(
-            "Start this node. Then start the others with empty data directories and `join`, and run `mqadmin joinNode`."
+            "Restored. Start this node. Then start the others with empty data directories and `join`, and run `mqadmin joinNode`."
         );
         Ok(())
     }
@@ -169,7 +169,7 @@ impl Restore<'_> {
         let uuid =
             Recovery::open(config, fs, &self.make_apply)?.take_over(Origin::Backup, &Random::from_os())?;
         println!(
-            "{}: equal to cluster {} at index {} ({} bytes, {} state digests); restored as {uuid}",
+            "{}: equal to cluster {} at index {} ({} bytes, {} state digests); new UUID {uuid}",
             group.name,
             group.cluster.escape_debug(),
             group.index,

@@ -47,11 +47,12 @@ pub(crate) async fn enforce(cx: &Context, successor: &str) {
 
 /// Describes a fenced directory.
 pub(crate) fn error(files: &GroupFiles, successor: &str) -> IdentityMismatch {
+    let dir = files.dir().display();
     IdentityMismatch {
-        place: files.dir().display().to_string(),
-        what: "identity",
-        expected: format!("a member of the recovered group {successor}"),
-        found: "fenced by a forced recovery (move this directory away and start with `join`)".to_owned(),
+        place: format!("{dir} was fenced by a forced recovery (move it away and start with `join`)"),
+        what: "group UUID",
+        expected: successor.to_owned(),
+        found: files.meta().unwrap_or_default().group_uuid,
     }
 }
 

@@ -92,8 +92,28 @@ impl JoinNode {
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
+                Ok(id) if *group != MemberGroup::Name => {
+                    await_registration(admin, name, id).await;
+                    return Ok(id);
+                }
                 result => return result,
             }
         }
+    }
+}
+
+/// Waits until the name servers list the member, because later commands such as `verify` go by their list.
+async fn await_registration(admin: &Admin, name: &str, id: u64) {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    loop {
+        let groups = admin.broker_groups().await.unwrap_or_default();
+        let mut members = groups.iter().filter(|group| group.name == name).flat_map(|group| &group.members);
+        if members.any(|member| member.node_id == id) {
+            return;
+        }
+        if Instant::now() >= deadline {
+            return output::warning(format!("{name}: the name servers do not list the new member yet"));
+        }
+        tokio::time::sleep(RETRY_INTERVAL / 5).await;
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct ReceiveArguments {
     /// Tag filter, such as `a || b`
     #[arg(long, default_value = "*", value_parser = tag_filter)]
     filter: String,
-    /// Exit after this many messages
+    /// Exit after this many messages; those that a slow broker group returns later use a delivery attempt
     #[arg(long)]
     max: Option<u64>,
     /// Exit if no message arrives for this long

@@ -100,7 +100,7 @@ fn differences(old: &SubscriptionGroupInfo, new: &Settings) -> Vec<String> {
 fn describe(settings: &Settings) -> String {
     let all = [
         Some(if settings.ordered == Some(true) { "ordered" } else { "new" }.to_owned()),
-        settings.max_attempts.map(|attempts| format!("{attempts} attempts")),
+        settings.max_attempts.map(|attempts| format!("max attempts {attempts}")),
         settings.consume_enabled.filter(|enabled| !enabled).map(|_| "disabled".to_owned()),
     ];
     all.into_iter().flatten().collect::<Vec<_>>().join(", ")
