@@ -77,16 +77,16 @@ pub(crate) async fn producers(options: &GlobalOptions, arguments: ProducerConnec
     let ProducerConnection { topic, producer_group, namespace } = arguments;
     let admin = options.admin()?;
     let mut found = admin.producers(&namespace, &topic).await?;
+    let text = names::resource_key(&namespace, &topic);
+    if found.clients.is_empty() {
+        let copies = topics::copies(&BrokerGroups::list(options, &[]).await?, &namespace, &topic).await;
+        require_existing(&copies.for_topic(&admin, &namespace, &topic).await, &format!("topic {text}"))?;
+    }
     if let Some(group) = producer_group {
         found.clients.retain(|entry| match entry.client.producer_groups.as_slice() {
             [] => group == topic,
             groups => groups.contains(&group),
         });
-    }
-    let text = names::resource_key(&namespace, &topic);
-    if found.clients.is_empty() {
-        let copies = topics::copies(&BrokerGroups::list(options, &[]).await?, &namespace, &topic).await;
-        require_existing(&copies.for_topic(&admin, &namespace, &topic).await, &format!("topic {text}"))?;
     }
     if options.json {
         let clients = found.clients.iter().map(client_json).collect::<Vec<_>>();
