@@ -282,8 +282,8 @@ pub(crate) struct UpdateSubGroup {
     /// Allow broadcast consumers, which track their own offsets
     #[arg(short = 'd', long = "consumeBroadcastEnable")]
     broadcast_enable: Option<bool>,
-    /// Redelivery backoff in milliseconds: {"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[1000,5000]}} or
-    /// {"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000,"max":7200000,"multiplier":2}}
+    /// Redelivery backoff in milliseconds: `{"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[1000,5000]}}` or
+    /// `{"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000,"max":7200000,"multiplier":2}}`
     #[arg(short = 'p', long = "groupRetryPolicy", value_name = "JSON", value_parser = Backoff::parse)]
     backoff: Option<Backoff>,
     /// Broker groups to create or update the group in; by default those that have it, or all for a new group or with -c
