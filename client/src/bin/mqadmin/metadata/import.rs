@@ -42,9 +42,13 @@ pub(crate) struct Import {
     /// Type of a new topic that has none in the file, as in RocketMQ 4. Only gRPC producers are restricted by it
     #[arg(long, value_name = "TYPE", default_value = "NORMAL", value_parser = topics::message_type)]
     pub(super) default_type: u32,
-    /// Allow changing the write queues or the placement of an existing FIFO topic, or its type, which can reorder messages
+    /// Allow changing the write queues or the placement of an existing FIFO topic, or its type, and making an ordered
+    /// consumer group unordered, which can reorder messages
     #[arg(long)]
     pub(super) allow_reorder: bool,
+    /// Allow an existing topic to become a FIFO topic whose message groups are spread over several broker groups
+    #[arg(long)]
+    pub(super) allow_several_broker_groups: bool,
 }
 
 fn renaming(text: &str) -> Result<(String, String), String> {

@@ -60,9 +60,9 @@ enum Layout {
     /// The copies in a RaftMQ cluster.
     Exact { copies: Copies<Queues>, placement: Vec<String> },
     /// The queues of one RocketMQ broker.
-    PerBroker(Queues),
+    PerBroker(rocketmq::QueueSettings),
     /// The queues of all brokers of a RocketMQ cluster together.
-    Total(Queues),
+    Total(rocketmq::QueueSettings),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]

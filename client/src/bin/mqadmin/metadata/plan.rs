@@ -1,6 +1,8 @@
 //! Compares the definitions in the files with the cluster, and decides which requests each broker group gets.
 
 mod consumer_group;
+#[cfg(test)]
+mod tests;
 mod topic;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,10 +76,24 @@ impl<'a> Planner<'a> {
 
     /// Returns the broker groups for an item that the file assigns to none. One that is being drained gets no new copy.
     fn everywhere<T>(&self, existing: &Copies<T>) -> Vec<String> {
-        let is_draining = |group: &String| self.catalog.in_service.get(group) == Some(&true);
-        let is_forced = !self.import.broker_groups.is_empty() || self.targets.keys().all(is_draining);
-        let is_wanted = |group: &&String| is_forced || existing.contains_key(*group) || !is_draining(group);
+        let is_wanted = |group: &&String| existing.contains_key(*group) || !self.keeps_draining(group);
         self.targets.keys().filter(is_wanted).cloned().collect()
+    }
+
+    /// Returns whether a broker group is being drained and `--broker-group` does not name it. A drain needs another
+    /// group that takes sends.
+    fn keeps_draining(&self, group: &String) -> bool {
+        let read_only = &self.catalog.in_service;
+        read_only.get(group) == Some(&true)
+            && read_only.values().any(|is_read_only| !is_read_only)
+            && !self.import.broker_groups.contains(group)
+    }
+
+    fn check_reorder(&self, change: &str) -> Result<(), String> {
+        if self.import.allow_reorder {
+            return Ok(());
+        }
+        Err(format!("changing {change} can reorder messages; pass --allow-reorder to proceed"))
     }
 
     fn target_of(&self, exported: &String) -> String {

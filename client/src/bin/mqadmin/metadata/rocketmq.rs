@@ -14,7 +14,8 @@ use crate::topics::message_type;
 
 /// The permission bit of the topics that serve as templates for new ones.
 const INHERIT: u32 = 1;
-const DEFAULT_QUEUES: u32 = 16;
+/// What a new topic gets for the settings that the file lacks.
+const DEFAULT_QUEUES: Queues = Queues { read: 16, write: 16, permission: READ | WRITE };
 /// The topic over which RocketMQ's proxies exchange heartbeats.
 const PROXY_TOPIC: &str = "DefaultHeartBeatSyncerTopic";
 
@@ -141,7 +142,7 @@ fn is_reserved(checked: Result<(), names::Invalid>) -> bool {
 fn topic(
     name: &str,
     mut fields: Fields<'_>,
-    layout: fn(Queues) -> Layout,
+    layout: fn(QueueSettings) -> Layout,
     notes: &mut Vec<String>,
 ) -> Result<Topic, Exclusion> {
     // Clients send to the trace topic themselves.
@@ -150,7 +151,7 @@ fn topic(
         return Err(Exclusion::Skipped("a system topic".to_owned()));
     }
     check_name(name, "topicName", &mut fields)?;
-    let queues = queues(&mut fields, notes)?;
+    let queues = QueueSettings::parse(&mut fields)?;
     let mut kind = fields.boolean("order")?.filter(|order| *order).map(|_| MessageType::Fifo as u32);
     for (key, value) in attributes(&mut fields)?.chain(fields.rest()) {
         match value.as_str().map(str::trim).filter(|_| key.eq_ignore_ascii_case("message.type")) {
@@ -170,30 +171,49 @@ fn topic(
     Ok(Topic { message_type: kind, layout: layout(queues) })
 }
 
-/// Returns queues that RaftMQ can have: at least one, and no write queue that is not read.
-fn queues(fields: &mut Fields<'_>, notes: &mut Vec<String>) -> Result<Queues, String> {
-    let read = fields.number("readQueueNums")?.unwrap_or(DEFAULT_QUEUES);
-    let write = fields.number("writeQueueNums")?.unwrap_or(DEFAULT_QUEUES);
-    let perm: u32 = fields.number("perm")?.unwrap_or(READ | WRITE);
-    let mut permission = perm & (READ | WRITE);
-    if perm > 15 {
-        return Err(format!("perm must be 0 to 15, got {perm}"));
-    } else if permission != perm {
-        notes.push(format!("perm {perm} becomes {permission}: only the read and write bits are supported"));
-    }
-    for (count, bit, key, access) in
-        [(read, READ, "readQueueNums", "read"), (write, WRITE, "writeQueueNums", "write")]
-    {
-        if count == 0 {
-            permission &= !bit;
-            notes.push(format!("{key} 0 becomes a topic without {access} permission"));
+/// A topic's queue counts and permission. An unset one is not in the file.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct QueueSettings {
+    read: Option<u32>,
+    write: Option<u32>,
+    perm: Option<u32>,
+}
+
+impl QueueSettings {
+    fn parse(fields: &mut Fields<'_>) -> Result<Self, String> {
+        let (read, write) = (fields.number("readQueueNums")?, fields.number("writeQueueNums")?);
+        match fields.number::<u32>("perm")? {
+            Some(perm @ 16..) => Err(format!("perm must be 0 to 15, got {perm}")),
+            perm => Ok(Self { read, write, perm }),
         }
     }
-    if (1..write).contains(&read) {
-        notes.push(format!("readQueueNums {read} becomes {write}: every write queue is read"));
+
+    /// Applies the settings to the `current` queues, or to the defaults. Returns queues that RaftMQ can have: at least
+    /// one, and no write queue that is not read.
+    pub(super) fn apply(self, current: Option<Queues>, notes: &mut Vec<String>) -> Queues {
+        let base = current.unwrap_or(DEFAULT_QUEUES);
+        let (read, write) = (self.read.unwrap_or(base.read), self.write.unwrap_or(base.write));
+        let perm = self.perm.unwrap_or(base.permission);
+        let mut permission = perm & (READ | WRITE);
+        if permission != perm {
+            notes.push(format!(
+                "perm {perm} becomes {permission}: only the read and write bits are supported"
+            ));
+        }
+        for (count, bit, key, access) in
+            [(read, READ, "readQueueNums", "read"), (write, WRITE, "writeQueueNums", "write")]
+        {
+            if count == 0 {
+                permission &= !bit;
+                notes.push(format!("{key} 0 becomes a topic without {access} permission"));
+            }
+        }
+        if (1..write).contains(&read) {
+            notes.push(format!("readQueueNums {read} becomes {write}: every write queue is read"));
+        }
+        let read = read.max(write).max(1);
+        Queues { read, write: if write == 0 { read } else { write }, permission }
     }
-    let read = read.max(write).max(1);
-    Ok(Queues { read, write: if write == 0 { read } else { write }, permission })
 }
 
 fn consumer_group(

@@ -19,6 +19,10 @@ impl Planner<'_> {
                 copy.ordered
             ));
         }
+        let is_unordered = |group| wanted.get(group).is_some_and(|settings| settings.ordered == Some(false));
+        if existing.iter().any(|(group, copy)| copy.ordered && is_unordered(group)) {
+            self.check_reorder("it from ordered to unordered")?;
+        }
         let has_own_backoff =
             existing.values().any(|copy| !is_default(&copy.retry_pauses_ms, copy.exponential));
         // A new copy without a backoff inherits that of another, so those with the default come first.

@@ -11,7 +11,7 @@ use crate::metadata::document::{placement_of, type_of};
 use crate::metadata::{Copies, Layout, Name, Queues, Topic};
 use crate::output::permission_name;
 use crate::topics::QUEUES_MAX;
-use crate::topics::attributes::{is_fifo, write_queues};
+use crate::topics::attributes::{WRITE, is_fifo, write_queues};
 
 /// A topic as it must be after the import.
 struct Wanted {
@@ -35,10 +35,11 @@ impl Planner<'_> {
                 queues.read = copy.queues;
             }
         }
+        self.preserve_drains(&mut wanted, existing, &mut changes.notes)?;
         self.check(&wanted, existing)?;
         let reorders = reorders(&wanted, existing);
-        if let Some(change) = reorders.as_ref().filter(|_| !self.import.allow_reorder) {
-            return Err(format!("changing {change} can reorder messages; pass --allow-reorder to proceed"));
+        if let Some(change) = &reorders {
+            self.check_reorder(change)?;
         }
         let moves = !wanted.placement.is_empty() && wanted.placement != placement_of(existing);
         let request = |group: &String, queues: Queues| {
@@ -80,9 +81,9 @@ impl Planner<'_> {
     /// Assigns the topic's queues to broker groups.
     fn lay_out(&self, topic: Topic, existing: &Copies<TopicInfo>, notes: &mut Vec<String>) -> Wanted {
         let message_type = topic.message_type.or(type_of(existing)).unwrap_or(self.import.default_type);
-        let (queues, is_total) = match topic.layout {
-            Layout::PerBroker(queues) => (queues, false),
-            Layout::Total(queues) => (queues, true),
+        let (settings, is_total) = match topic.layout {
+            Layout::PerBroker(settings) => (settings, false),
+            Layout::Total(settings) => (settings, true),
             Layout::Exact { copies: exported, placement } => {
                 let mut copies = Copies::<Queues>::new();
                 for (group, queues) in &exported {
@@ -101,13 +102,53 @@ impl Planner<'_> {
         let placement = if takes_fifo(message_type) { self.place(existing) } else { Vec::new() };
         let groups = if placement.is_empty() { self.everywhere(existing) } else { placement.clone() };
         let shares = if is_total { u32::try_from(groups.len()).unwrap_or(u32::MAX).max(1) } else { 1 };
-        let share =
-            Queues { read: queues.read.div_ceil(shares), write: queues.write.div_ceil(shares), ..queues };
-        if queues.write % shares != 0 {
-            let (all, each) = (queues.write, share.write);
-            notes.push(format!("its {all} write queues become {each} in each of {shares} broker groups"));
+        // A new copy of an existing topic takes the settings that the file lacks from another copy.
+        let model = existing
+            .iter()
+            .min_by_key(|(group, _)| self.catalog.in_service.get(*group))
+            .map(|(_, copy)| copy);
+        let mut copies = Copies::new();
+        for group in groups {
+            let current = existing.get(&group).or(model).map(queues_of);
+            let total =
+                current.map(|own| Queues { read: own.read * shares, write: own.write * shares, ..own });
+            let queues = settings.apply(total, notes);
+            let share =
+                Queues { read: queues.read.div_ceil(shares), write: queues.write.div_ceil(shares), ..queues };
+            if share.write != queues.write / shares {
+                let (all, each) = (queues.write, share.write);
+                notes.push(format!("its {all} write queues become {each} in each of {shares} broker groups"));
+            }
+            copies.insert(group, share);
         }
-        Wanted { message_type, copies: groups.into_iter().map(|group| (group, share)).collect(), placement }
+        let mut seen = BTreeSet::new();
+        notes.retain(|note| seen.insert(note.clone()));
+        Wanted { message_type, copies, placement }
+    }
+
+    /// Keeps the permissions in broker groups that are being drained, and fails if one would have to take sends.
+    fn preserve_drains(
+        &self,
+        wanted: &mut Wanted,
+        existing: &Copies<TopicInfo>,
+        notes: &mut Vec<String>,
+    ) -> Result<(), String> {
+        for (group, queues) in wanted.copies.iter_mut().filter(|(group, _)| self.keeps_draining(group)) {
+            if let Some(copy) = existing.get(group).filter(|copy| copy.permission != queues.permission) {
+                queues.permission = copy.permission;
+                notes.push(format!(
+                    "{group} is being drained and keeps permission {}; name it with --broker-group to change that",
+                    permission_name(copy.permission)
+                ));
+            }
+            let joins_placement = wanted.placement.contains(group) && !placement_of(existing).contains(group);
+            if joins_placement || queues.permission & WRITE != 0 {
+                return Err(format!(
+                    "it would send messages to {group}, which is being drained; name it with --broker-group to proceed"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Chooses the placement of a FIFO topic from RocketMQ: where it is, or else one broker group, as `topic create` does.
@@ -138,6 +179,13 @@ impl Planner<'_> {
         let has_copy = |group: &&String| wanted.copies.contains_key(*group) || existing.contains_key(*group);
         if let Some(group) = wanted.placement.iter().find(|group| !has_copy(group)) {
             return Err(format!("its placement includes {group}, which would have no copy of it"));
+        }
+        let becomes_fifo = !existing.is_empty() && !existing.values().any(is_fifo);
+        if becomes_fifo && wanted.placement.len() > 1 && !self.import.allow_several_broker_groups {
+            return Err(format!(
+                "it would become a FIFO topic in {}; pass --allow-several-broker-groups to proceed",
+                wanted.placement.join(", ")
+            ));
         }
         let is_spread = !wanted.placement.is_empty() && wanted.copies.len() > 1;
         if !self.stores_placement && (is_spread || wanted.copies.values().any(|copy| copy.write < copy.read))
