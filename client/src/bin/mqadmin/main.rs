@@ -180,6 +180,7 @@ async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliRes
         Command::Topic(_) | Command::Group(_) | Command::Transfer(_) => true,
         _ => false,
     };
+    options.select_default_server().await?;
     options.check_cluster().await?;
     if options.broker.is_some() && options.namesrv.is_some() {
         if brokers_take_precedence {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Arg, Args, Command};
 use mq_client::Client;
-use mq_client::admin::Admin;
+use mq_client::admin::{Admin, AdminError};
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
 use crate::error::{CliError, CliResult};
@@ -40,6 +40,9 @@ pub(crate) struct GlobalOptions {
     pub(crate) timeout: Option<Duration>,
     #[command(flatten)]
     pub(crate) security: SecurityOptions,
+    /// Whether the default server is the local name server, as opposed to the local broker.
+    #[arg(skip)]
+    pub(crate) has_local_name_server: bool,
 }
 
 impl GlobalOptions {
@@ -50,7 +53,7 @@ impl GlobalOptions {
             name_servers = name_servers_from_environment()?;
         }
         if name_servers.is_empty() && brokers.is_empty() {
-            if is_listening(LOCAL_NAME_SERVER) {
+            if self.has_local_name_server {
                 name_servers.push(LOCAL_NAME_SERVER.to_owned());
             } else {
                 brokers.push(LOCAL_BROKER.to_owned());
@@ -67,6 +70,24 @@ impl GlobalOptions {
 
     pub(crate) fn admin(&self) -> CliResult<Admin> {
         Ok(self.client()?.admin().timeout(self.timeout.unwrap_or(Duration::from_secs(5))))
+    }
+
+    /// Chooses between the local name server and the local broker if no address is given.
+    pub(crate) async fn select_default_server(&mut self) -> CliResult {
+        if self.namesrv.is_none() && self.broker.is_none() && name_servers_from_environment()?.is_empty() {
+            self.has_local_name_server = self.prefers_name_server(LOCAL_NAME_SERVER, LOCAL_BROKER).await?;
+        }
+        Ok(())
+    }
+
+    /// An open port does not prove that there is a name server: `mqbroker dev` serves only remoting clients on it.
+    async fn prefers_name_server(&self, name_server: &str, broker: &str) -> CliResult<bool> {
+        let is_open = is_listening(name_server);
+        if !is_open || !is_listening(broker) {
+            return Ok(is_open);
+        }
+        let admin = Self { namesrv: Some(name_server.to_owned()), ..self.clone() }.admin()?;
+        Ok(matches!(admin.cluster_names().await, Ok(_) | Err(AdminError::Refused(_))))
     }
 
     /// Returns the timeout of a send or an ack.
@@ -177,4 +198,20 @@ fn split(addresses: Option<&str>) -> Vec<String> {
 fn is_listening(address: &str) -> bool {
     let address: Result<SocketAddr, _> = address.parse();
     address.is_ok_and(|address| TcpStream::connect_timeout(&address, Duration::from_millis(100)).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use clap::Parser;
+
+    #[tokio::test]
+    async fn a_port_that_does_not_speak_grpc_is_not_a_name_server() {
+        let [other, broker] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+        let addresses = [&other, &broker].map(|port| port.local_addr().expect("an address").to_string());
+        std::thread::spawn(move || other.incoming().for_each(drop));
+        let options = crate::Cli::parse_from(["mqadmin", "topic", "list"]).options;
+        assert_eq!(options.prefers_name_server(&addresses[0], &addresses[1]).await, Ok(false));
+    }
 }

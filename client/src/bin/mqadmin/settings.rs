@@ -77,6 +77,7 @@ impl SettingsCommand {
             }
             Self::UpdateBrokerConfig(_) => {}
         }
+        options.select_default_server().await?;
         options.check_cluster().await?;
         Ok(options)
     }
