@@ -1,6 +1,6 @@
 //! Command errors and their exit codes, which scripts rely on.
 
-use std::fmt;
+use std::{fmt, io};
 
 use mq_client::admin::AdminError;
 use mq_client::{ConfigError, NotStored, ReceiveError, RequestError, SendError};
@@ -14,15 +14,16 @@ pub(crate) struct CliError {
     text: String,
 }
 
-/// The discriminant is the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Failed = 1,
-    Usage = 2,
-    NotFound = 3,
-    Unavailable = 4,
-    Rejected = 5,
-    Unhealthy = 10,
+    Failed,
+    /// The reader of standard output has gone.
+    ClosedPipe,
+    Usage,
+    NotFound,
+    Unavailable,
+    Rejected,
+    Unhealthy,
 }
 
 impl CliError {
@@ -46,6 +47,17 @@ impl CliError {
         Self { kind: Kind::Unhealthy, text: text.to_string() }
     }
 
+    /// Converts a failure to write to standard output.
+    pub(crate) fn from_output(error: &io::Error) -> Self {
+        let kind = if error.kind() == io::ErrorKind::BrokenPipe { Kind::ClosedPipe } else { Kind::Failed };
+        Self { kind, text: error.to_string() }
+    }
+
+    /// Turns a closed pipe into success, for a command that runs for as long as its output is read.
+    pub(crate) fn ignore_closed_pipe(self) -> CliResult {
+        if self.kind == Kind::ClosedPipe { Ok(()) } else { Err(self) }
+    }
+
     /// Appends to the message and keeps the exit code.
     pub(crate) fn with_note(self, note: &str) -> Self {
         Self { text: format!("{}; {note}", self.text), ..self }
@@ -57,7 +69,14 @@ impl CliError {
     }
 
     pub(crate) fn exit_code(&self) -> u8 {
-        self.kind as u8
+        match self.kind {
+            Kind::Failed | Kind::ClosedPipe => 1,
+            Kind::Usage => 2,
+            Kind::NotFound => 3,
+            Kind::Unavailable => 4,
+            Kind::Rejected => 5,
+            Kind::Unhealthy => 10,
+        }
     }
 
     /// Returns whether the error describes a state of the cluster that may end by itself.
@@ -141,6 +160,13 @@ mod tests {
 
     fn status(code: i32) -> Cause {
         Cause::Status { code, message: String::new(), reason: None }
+    }
+
+    #[test]
+    fn a_closed_pipe_differs_from_other_output_errors() {
+        let closed = CliError::from_output(&io::ErrorKind::BrokenPipe.into());
+        assert_eq!((closed.exit_code(), closed.ignore_closed_pipe()), (1, Ok(())));
+        assert!(CliError::from_output(&io::ErrorKind::StorageFull.into()).ignore_closed_pipe().is_err());
     }
 
     #[test]

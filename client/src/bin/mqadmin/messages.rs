@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::{consumer_progress, dead_letters, explain, tail};
 
@@ -23,7 +23,9 @@ pub(crate) enum MessageCommand {
 pub(crate) async fn run(options: &GlobalOptions, command: MessageCommand) -> CliResult {
     match command {
         MessageCommand::ConsumerProgress(arguments) => consumer_progress::run(options, &arguments).await,
-        MessageCommand::Tail(arguments) => tail::run(options, &arguments).await,
+        MessageCommand::Tail(arguments) => {
+            tail::run(options, &arguments).await.or_else(CliError::ignore_closed_pipe)
+        }
         MessageCommand::DeadLetter(command) => dead_letters::run(options, command).await,
         MessageCommand::Explain(arguments) => explain::run(options, &arguments).await,
     }

@@ -11,7 +11,7 @@ use crate::options::GlobalOptions;
 use crate::progress;
 use crate::topics::attributes::{READ, WRITE};
 
-static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
+pub(crate) static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
 
 /// Writes a line to standard output. A closed pipe fails the command.
 pub(crate) fn line(text: impl AsRef<[u8]>) -> CliResult {
@@ -21,7 +21,7 @@ pub(crate) fn line(text: impl AsRef<[u8]>) -> CliResult {
     };
     // A pipe may block for long, and what goes into it does not disturb the progress report.
     let written = if *IS_TERMINAL { progress::suspend(write) } else { write() };
-    written.map_err(CliError::failed)
+    written.map_err(|error| CliError::from_output(&error))
 }
 
 /// Writes a line to standard error.
