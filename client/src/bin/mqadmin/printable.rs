@@ -27,6 +27,19 @@ pub(crate) fn text(bytes: impl AsRef<[u8]>) -> String {
     escaped
 }
 
+/// Like [`text`] on a terminal. A pipe or a file gets the bytes unchanged.
+pub(crate) fn content(bytes: &[u8], is_terminal: bool) -> Vec<u8> {
+    if is_terminal { text(bytes).into_bytes() } else { bytes.to_vec() }
+}
+
+/// Sets `body` in a JSON object, and `body_hex` if a JSON string cannot hold the bytes.
+pub(crate) fn set_body(message: &mut Value, body: &[u8]) {
+    message["body"] = String::from_utf8_lossy(body).into();
+    if str::from_utf8(body).is_err() {
+        message["body_hex"] = hex::encode(body).into();
+    }
+}
+
 /// Like [`text`], with a dash for an empty table cell.
 pub(crate) fn cell(value: &str) -> String {
     if value.is_empty() { "-".to_owned() } else { text(value) }
@@ -73,6 +86,21 @@ mod tests {
         assert_eq!(text("{\"名\": 'é'}"), "{\"名\": 'é'}");
         assert_eq!(text("a\n\u{1b}[2J\u{9b}\u{202e}\u{7f}"), r"a\n\u{1b}[2J\u{9b}\u{202e}\u{7f}");
         assert_eq!(text(b"\xff\x00x"), r"\xff\u{0}x");
+    }
+
+    #[test]
+    fn content_is_escaped_only_on_a_terminal() {
+        assert_eq!(content(b"a\n\xff", false), b"a\n\xff");
+        assert_eq!(content(b"a\n\xff", true), br"a\n\xff");
+    }
+
+    #[test]
+    fn only_a_body_that_is_not_utf8_is_also_given_in_hex() {
+        let mut message = Value::Null;
+        set_body(&mut message, b"a\n");
+        assert_eq!(message, serde_json::json!({ "body": "a\n" }));
+        set_body(&mut message, b"a\xff");
+        assert_eq!(message, serde_json::json!({ "body": "a\u{fffd}", "body_hex": "61ff" }));
     }
 
     #[test]

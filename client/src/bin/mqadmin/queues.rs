@@ -106,17 +106,18 @@ pub(crate) async fn by_offset(options: &GlobalOptions, mut arguments: QueryByOff
 }
 
 pub(crate) fn as_json(topic: &str, queue: u32, record: &QueueRecord) -> Value {
-    json!({
+    let mut value = json!({
         "topic": topic,
         "queue": queue,
         "offset": record.offset,
         "log_offset": record.log_offset,
         "stored_ms": record.store_time,
         "message_id": record.message_id,
-        "body": String::from_utf8_lossy(&record.body),
         "body_bytes": record.body.len(),
         "properties": record.properties,
-    })
+    });
+    printable::set_body(&mut value, &record.body);
+    value
 }
 
 /// Prints a message with all its stored fields.
@@ -124,7 +125,8 @@ pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &Qu
     if options.json {
         return output::json(&as_json(topic, queue, record));
     }
-    output::line(format!("message id   {}", printable::text(&record.message_id)))?;
+    let content = |bytes: &[u8]| output::line(printable::content(bytes, *output::IS_TERMINAL));
+    content(format!("message id   {}", record.message_id).as_bytes())?;
     output::line(format!("topic        {topic}"))?;
     output::line(format!("queue        {queue}"))?;
     output::line(format!("offset       {}", record.offset))?;
@@ -133,10 +135,10 @@ pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &Qu
     let mut properties: Vec<_> = record.properties.iter().collect();
     properties.sort();
     for (key, value) in properties {
-        output::line(printable::text(format!("property     {key}={value}")))?;
+        content(format!("property     {key}={value}").as_bytes())?;
     }
     output::line(format!("body         {} bytes", record.body.len()))?;
-    output::line(printable::text(&record.body))
+    content(&record.body)
 }
 
 async fn message_at(admin: &Admin, arguments: &QueryByOffset) -> CliResult<QueueRecord> {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::output;
+use crate::{output, printable};
 
 #[derive(Debug, Args)]
 pub(crate) struct ReceiveArguments {
@@ -115,8 +115,8 @@ fn print(options: &GlobalOptions, message: &MessageView) -> CliResult {
         "tag": message.tag(),
         "keys": message.keys(),
         "properties": properties,
-        "body": String::from_utf8_lossy(message.body()),
     });
+    printable::set_body(&mut value, message.body());
     if let Some(topic) = message.original_topic() {
         value["original_topic"] = json!(topic);
     }

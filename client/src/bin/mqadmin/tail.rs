@@ -280,9 +280,6 @@ impl Tail<'_> {
             let mut value = queues::as_json(&self.arguments.topic, queue, &record);
             value["broker_group"] = json!(source.group);
             value["tag"] = json!(tag);
-            if str::from_utf8(&record.body).is_err() {
-                value["body_hex"] = json!(hex::encode(&record.body));
-            }
             return printable::json(&value);
         }
         let (time, id) = (printable::time(record.store_time), printable::cell(&record.message_id));

@@ -238,8 +238,9 @@ fn print(
     if options.json {
         let mut value = queues::as_json(&queue.topic, queue.queue, record);
         value["broker_group"] = json!(queue.group);
-        if !with_body {
-            value["body"].take();
+        if !with_body && let Some(fields) = value.as_object_mut() {
+            fields["body"].take();
+            fields.remove("body_hex");
         }
         return printable::json(&value);
     }
