@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::cluster::TopicBacklog;
+use mq_protocol::cluster::{ListDeadLettersRequest, ListDeadLettersResponse, TopicBacklog};
+use mq_protocol::names::DEAD_LETTER_PREFIX;
 use serde_json::json;
 
 use super::inventory::{Contents, Name, Others, display};
@@ -26,7 +27,7 @@ impl Backlog {
         let elsewhere = try_join_all(others.0.keys().map(|other| admin.backlog(other))).await?;
         let mut backlog = Self::default();
         backlog.add_consumers(elsewhere.iter().flatten());
-        backlog.set_topics(admin.backlog(group).await?);
+        backlog.set_topics(read_topics(admin, group).await?);
         Ok(backlog)
     }
 
@@ -63,6 +64,69 @@ impl Backlog {
     /// Returns how many of a topic's stored messages all consumer groups have acknowledged.
     pub(super) fn consumed(&self, name: &Name) -> u64 {
         self.topics.get(name).map_or(0, |topic| topic.stored.saturating_sub(self.unconsumed(name)))
+    }
+}
+
+/// Returns the backlog of each topic in a broker group, without the dead letters that have been redriven.
+pub(super) async fn read_topics(admin: &Admin, group: &str) -> Result<Vec<TopicBacklog>, AdminError> {
+    let topics = admin.backlog(group).await?;
+    let mut with_redriven = BTreeMap::new();
+    for topic in &topics {
+        if let Some(letters) = dead_letters(admin, group, topic).await?
+            && letters.pending < topic.stored
+        {
+            with_redriven.insert((topic.namespace.clone(), topic.name.clone()), letters);
+        }
+    }
+    if with_redriven.is_empty() {
+        return Ok(topics);
+    }
+    // A letter that was redriven after the first read is in the backlog of its original topic by now.
+    let mut topics = admin.backlog(group).await?;
+    for topic in &mut topics {
+        if let Some(before) = with_redriven.get(&(topic.namespace.clone(), topic.name.clone()))
+            && let Some(after) = dead_letters(admin, group, topic).await?
+        {
+            exclude_redriven(topic, before, &after);
+        }
+    }
+    Ok(topics)
+}
+
+/// Returns the counts of a dead-letter topic that has messages, if the broker provides them.
+async fn dead_letters(
+    admin: &Admin,
+    group: &str,
+    topic: &TopicBacklog,
+) -> Result<Option<ListDeadLettersResponse>, AdminError> {
+    let Some(owner) = topic.name.strip_prefix(DEAD_LETTER_PREFIX).filter(|_| topic.stored > 0) else {
+        return Ok(None);
+    };
+    let request = ListDeadLettersRequest {
+        group: group.to_owned(),
+        namespace: topic.namespace.clone(),
+        consumer_group: owner.to_owned(),
+        max: 1,
+        with_redriven: true,
+        ..Default::default()
+    };
+    match admin.list_dead_letters(request).await {
+        Err(error @ AdminError::Unavailable(_)) => Err(error),
+        // Every letter counts if the consumer group is deleted, the user may not list them or the broker is too old.
+        result => Ok(result.ok().filter(|letters| letters.end > 0)),
+    }
+}
+
+/// Limits the backlog of a dead-letter topic to the letters that were pending at any time between two listings.
+fn exclude_redriven(
+    topic: &mut TopicBacklog,
+    before: &ListDeadLettersResponse,
+    after: &ListDeadLettersResponse,
+) {
+    let pending = after.pending.max(before.pending + after.end.saturating_sub(before.end));
+    topic.stored = topic.stored.min(pending);
+    for consumer in &mut topic.consumers {
+        consumer.messages = consumer.messages.min(pending);
     }
 }
 
@@ -144,6 +208,20 @@ mod tests {
         };
         let consumers = consumers.iter().map(consumer).collect();
         TopicBacklog { name: name.to_owned(), stored, consumers, ..TopicBacklog::default() }
+    }
+
+    #[test]
+    fn only_pending_dead_letters_count() {
+        let count = |listings: [(u64, u64); 2]| {
+            let [before, after] =
+                listings.map(|(pending, end)| ListDeadLettersResponse { pending, end, ..Default::default() });
+            let mut letters = topic("%DLQ%g", 5, &[("audit", 1)]);
+            exclude_redriven(&mut letters, &before, &after);
+            (letters.stored, letters.consumers[0].messages)
+        };
+        assert_eq!(count([(0, 5), (0, 5)]), (0, 0));
+        assert_eq!(count([(2, 5), (0, 5)]), (2, 1), "redriven during the read");
+        assert_eq!(count([(0, 4), (0, 5)]), (1, 1), "arrived and redriven during the read");
     }
 
     #[test]

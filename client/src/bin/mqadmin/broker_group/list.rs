@@ -4,7 +4,7 @@ use futures::future::join_all;
 use mq_client::admin::AdminError;
 use serde_json::json;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, read_topics};
 use super::inventory::Contents;
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
@@ -15,7 +15,7 @@ pub(super) async fn run(options: &GlobalOptions) -> CliResult {
     let admin = options.admin()?;
     let groups = admin.broker_groups().await?;
     let read = async |group: &str| -> Result<_, AdminError> {
-        tokio::try_join!(Contents::read(&admin, group), admin.backlog(group))
+        tokio::try_join!(Contents::read(&admin, group), read_topics(&admin, group))
     };
     let results = join_all(groups.iter().map(|group| read(&group.name))).await;
     let mut backlog = Backlog::default();
