@@ -9,6 +9,8 @@ use crate::config::GroupSection;
 
 const DATA: &str = "/var/lib/raftmq/broker";
 const CLIENT_PORT: u16 = 8081;
+const ADMIN_PORT: u16 = 8082;
+const ANY_HOST: &str = "0.0.0.0";
 
 /// This broker's group and ports.
 struct Own {
@@ -35,7 +37,7 @@ pub(super) fn convert(draft: &mut Draft) {
     draft.set("data", DATA, &comment);
     let own = Own {
         group: name(draft, "brokerName", None),
-        bind: host(draft, "bindAddress").unwrap_or_else(|| "0.0.0.0".to_owned()),
+        bind: host(draft, "bindAddress").unwrap_or_else(|| ANY_HOST.to_owned()),
         api_port: port(draft, "listenPort").unwrap_or(10_911),
     };
     let comment = "bindAddress and listenPort. Change the ports if RocketMQ keeps running on this host.";
@@ -43,21 +45,49 @@ pub(super) fn convert(draft: &mut Draft) {
     let comment = "bindAddress. gRPC clients connect here, instead of to a proxy.";
     draft.set("client_listen", format!("{}:{CLIENT_PORT}", own.bind), comment);
     draft.add("[[broker.group]]".to_owned(), &format!("name = {}", Value::from(&*own.group)), "brokerName");
-    if draft.peek("enableDLegerCommitLog").is_some_and(|value| parse_flag(value) == Ok(true)) {
-        dledger(draft, &own);
+    let raft_port = if draft.peek("enableDLegerCommitLog").is_some_and(|value| parse_flag(value) == Ok(true))
+    {
+        dledger(draft, &own)
     } else {
-        master_or_slave(draft, &own);
+        Some(master_or_slave(draft, &own))
+    };
+    if own.bind != ANY_HOST {
+        draft.set("admin_listen", format!("{}:{ADMIN_PORT}", own.bind), "bindAddress");
     }
     let metrics = (host(draft, "metricsPromExporterHost"), port(draft, "metricsPromExporterPort"));
-    if metrics != (None, None) || own.bind != "0.0.0.0" {
-        let address = format!("{}:{}", metrics.0.unwrap_or(own.bind), metrics.1.unwrap_or(5_557));
+    let (metrics_host, metrics_port) =
+        (metrics.0.as_deref().unwrap_or(&own.bind), metrics.1.unwrap_or(5_557));
+    if metrics != (None, None) || own.bind != ANY_HOST {
+        let address = format!("{metrics_host}:{metrics_port}");
         draft.set(
             "metrics_listen",
             address,
             "metricsPromExporterHost or bindAddress, and metricsPromExporterPort",
         );
     }
+    let mut listeners = vec![
+        ("api_listen", own.bind.as_str(), own.api_port),
+        ("client_listen", &own.bind, CLIENT_PORT),
+        ("admin_listen", &own.bind, ADMIN_PORT),
+        ("metrics_listen", metrics_host, metrics_port),
+    ];
+    listeners.extend(raft_port.map(|port| ("raft_listen", own.bind.as_str(), port)));
+    report_collisions(draft, &listeners);
     name_servers(draft);
+}
+
+/// Adds a task for each pair of listeners, given as key, host and port, that cannot both be bound.
+fn report_collisions(draft: &mut Draft, listeners: &[(&str, &str, u16)]) {
+    let is_any = |host| matches!(host, ANY_HOST | "[::]");
+    for (index, &(key, host, port)) in listeners.iter().enumerate() {
+        for &(other, other_host, other_port) in &listeners[index + 1..] {
+            if port == other_port && (host == other_host || is_any(host) || is_any(other_host)) {
+                draft.tasks.push(format!(
+                    "{key} and {other} both use port {port}: change one, also in `members` if it is listed there"
+                ));
+            }
+        }
+    }
 }
 
 fn name_servers(draft: &mut Draft) {
@@ -71,7 +101,8 @@ fn name_servers(draft: &mut Draft) {
     draft.set("name.members", addresses, "namesrvAddr. These must be RaftMQ's name servers, not RocketMQ's.");
 }
 
-fn master_or_slave(draft: &mut Draft, own: &Own) {
+/// Returns the Raft port.
+fn master_or_slave(draft: &mut Draft, own: &Own) -> u16 {
     let (id, role) = (draft.take("brokerId"), draft.take("brokerRole"));
     let has_replicas = id.as_deref().is_some_and(|id| id != "0")
         || role.is_some_and(|role| !role.eq_ignore_ascii_case("ASYNC_MASTER"))
@@ -118,9 +149,11 @@ fn master_or_slave(draft: &mut Draft, own: &Own) {
         &members,
         "brokerIP1, and brokerIP2 for Raft. There is no brokerRole: Raft elects the leader.",
     );
+    raft_port
 }
 
-fn dledger(draft: &mut Draft, own: &Own) {
+/// Returns the Raft port, if the file has it.
+fn dledger(draft: &mut Draft, own: &Own) -> Option<u16> {
     let parse = |entry: &str| {
         let (id, address) = entry.trim().split_once('-')?;
         host_port::check(address).ok()?;
@@ -134,7 +167,8 @@ fn dledger(draft: &mut Draft, own: &Own) {
         let task = "list the members: dLegerPeers must be `ID-HOST:PORT;...` and contain dLegerSelfId";
         draft.tasks.push(task.to_owned());
         draft.set("node", "<node>", "");
-        return add_members(draft, &[member("<node>", "<host>:10912", "<host>:10911", "<host>:8081")], "");
+        add_members(draft, &[member("<node>", "<host>:10912", "<host>:10911", "<host>:8081")], "");
+        return None;
     };
     for key in ["enableDLegerCommitLog", "dLegerPeers", "dLegerSelfId"] {
         draft.take(key);
@@ -163,6 +197,7 @@ fn dledger(draft: &mut Draft, own: &Own) {
     };
     let comment = "enableDLegerCommitLog and dLegerPeers, assuming that members on separate hosts have the same listenPort";
     add_members(draft, &peers.iter().map(entry).collect::<Vec<_>>(), comment);
+    Some(this.port)
 }
 
 fn member(node: &str, raft: &str, api: &str, client: &str) -> String {

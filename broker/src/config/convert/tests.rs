@@ -43,6 +43,29 @@ fn dledger_peers_become_members() {
 }
 
 #[test]
+fn bind_address_applies_to_every_listener() {
+    let config = load(&draft(&format!("{MASTER}bindAddress=10.0.0.1"))).expect("valid");
+    for (key, address) in config.listen_addresses() {
+        assert!(address.starts_with("10.0.0.1:"), "{key} is {address}");
+    }
+}
+
+#[test]
+fn colliding_ports_are_a_task() {
+    let dledger = "enableDLegerCommitLog=true\ndLegerSelfId=n0\ndLegerPeers=n0-mq:5557";
+    for (lines, expected) in [
+        ("listenPort=8080", "client_listen and raft_listen both use port 8081"),
+        ("listenPort=8082", "api_listen and admin_listen both use port 8082"),
+        (dledger, "metrics_listen and raft_listen both use port 5557"),
+    ] {
+        let tasks = draft(&format!("{MASTER}{lines}")).tasks;
+        assert!(matches!(&tasks[..], [task] if task.starts_with(expected)), "{lines}: {tasks:?}");
+    }
+    let apart = "bindAddress=10.0.0.1\nmetricsPromExporterHost=10.0.0.2\nmetricsPromExporterPort=8081";
+    assert_eq!(draft(&format!("{MASTER}{apart}")).tasks, [""; 0]);
+}
+
+#[test]
 fn access_control_stays_on() {
     for line in ["aclEnable=TRUE", "aclEnable=true # on", "aclEnable=false\nauthenticationEnabled=true"] {
         let draft = draft(&format!("{MASTER}{line}"));
