@@ -267,6 +267,12 @@ pub(super) async fn create(
     Ok(())
 }
 
+/// Stands in for the copy that a broker group will make on first use. No progress is stored under the id 0, and a copy
+/// starts at the oldest message.
+pub(super) fn future_copy(original: &SubscriptionGroup) -> Arc<SubscriptionGroup> {
+    Arc::new(SubscriptionGroup { id: 0, from_latest: false, ..original.clone() })
+}
+
 /// Converts a validated request into its log command.
 pub(super) fn command(request: PutSubscriptionGroupRequest) -> SubscriptionGroupCommand {
     SubscriptionGroupCommand {

@@ -8,9 +8,9 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
 
 use super::AdminService;
-use crate::group::BrokerGroup;
 use crate::group::consume::read::first_from;
 use crate::group::consume::{ResetTo, Subscription};
+use crate::group::{BrokerGroup, OpenState};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{BrokerError, Result, resource};
 use crate::service::clients::Client;
@@ -62,6 +62,15 @@ impl AdminService {
                 let ids = subscribed.filter_map(|subscription| Some(view.topic("", &subscription.topic)?.id));
                 topics.entry(consumer.id).or_default().extend(ids);
             }
+        }
+        topics
+    }
+
+    /// Like [`Self::consumed_topics`], with the topics in which a consumer group has only had empty receives.
+    pub(crate) fn topics_with_lag(&self, open: &OpenState) -> BTreeMap<u32, BTreeSet<u32>> {
+        let mut topics = self.consumed_topics(&open.view);
+        for (consumer, topic) in open.consumer.polled_subscriptions() {
+            topics.entry(consumer).or_default().insert(topic);
         }
         topics
     }

@@ -11,6 +11,7 @@ use super::{OutLabels, define_metrics};
 use crate::group::OpenState;
 use crate::group::consume::LagSummary;
 use crate::service::admin::AdminService;
+use crate::service::consumer_group::future_copy;
 use crate::state::{SubscriptionGroup, Topic};
 
 define_metrics! {
@@ -63,8 +64,10 @@ pub(super) fn subscriptions(admin: &AdminService) -> Vec<Subscription> {
         [&consumer.namespace, &consumer.name, &topic.namespace, &topic.name]
     }
     let mut all = Vec::new();
-    for OpenState { view, .. } in admin.broker.cluster.groups.iter().filter_map(|group| group.open().ok()) {
-        for (consumer, topics) in admin.consumed_topics(view) {
+    for open @ OpenState { view, .. } in
+        admin.broker.cluster.groups.iter().filter_map(|group| group.open().ok())
+    {
+        for (consumer, topics) in admin.topics_with_lag(open) {
             let Some(consumer) = view.group_by_id(consumer) else { continue };
             let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
             all.extend(topics.map(|topic| (Arc::clone(&consumer), topic)));
@@ -82,11 +85,8 @@ pub(super) fn sample(
     (consumer, topic): &Subscription,
 ) -> Option<(OutLabels, LagSummary)> {
     let topic = open.view.topic(&topic.namespace, &topic.name)?;
-    let consumer = open.view.group(&consumer.namespace, &consumer.name).unwrap_or_else(|| {
-        // The broker group will copy the consumer group on first use. No progress is stored under the id 0.
-        let created_at = open.view.shared().index.applied();
-        Arc::new(SubscriptionGroup { id: 0, created_at, ..SubscriptionGroup::clone(consumer) })
-    });
+    let consumer =
+        open.view.group(&consumer.namespace, &consumer.name).unwrap_or_else(|| future_copy(consumer));
     let summary = open.consumer.topic_lag(&consumer, &topic).inspect_err(|error| {
         tracing::debug!(group = broker_group, topic = topic.name, %error, "failed to measure the lag");
     });

@@ -11,11 +11,11 @@ use mq_store::QueueId;
 
 use super::consumers::{Consumer, Kind};
 use super::{blocking, check_deadline, find_topic};
-use crate::group::BrokerGroup;
+use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::service::admin::{AdminService, ok};
 use crate::state::keys::ProgressKey;
-use crate::state::{StateView, SubscriptionGroup, Topic};
+use crate::state::{SubscriptionGroup, Topic};
 
 /// A page ends with the topic that reaches this many queues. Each costs two record reads.
 const PAGE_QUEUES: u32 = 1_024;
@@ -37,7 +37,7 @@ impl AdminService {
         request: &GetConsumerProgressRequest,
     ) -> Result<GetConsumerProgressResponse> {
         let report = |group: Arc<BrokerGroup>, _, deadline| async move {
-            let (rows, next_page_token) = self.page(&group.open()?.view, request).await?;
+            let (rows, next_page_token) = self.page(group.open()?, request).await?;
             let measure = move || rows.iter().map(|row| measure(&group, row, deadline)).collect();
             let consumer_groups = blocking(measure).await?;
             let now = self.broker.clock.wall_ms();
@@ -49,11 +49,11 @@ impl AdminService {
     /// Selects the rows of a page. A page token is the ids of the consumer group and the topic that come next.
     async fn page(
         &self,
-        view: &StateView,
+        open: &OpenState,
         request: &GetConsumerProgressRequest,
     ) -> Result<(Vec<Row>, String)> {
         let GetConsumerProgressRequest { namespace, consumer_group, topic, page_token, .. } = request;
-        let first = parse_token(page_token)?;
+        let (view, first) = (&open.view, parse_token(page_token)?);
         let named = if topic.is_empty() { None } else { Some(find_topic(view, namespace, topic)?) };
         let mut consumers = match consumer_group.as_str() {
             "" => view.groups(),
@@ -63,7 +63,7 @@ impl AdminService {
             consumer.id >= first.0 && (namespace.is_empty() || consumer.namespace == *namespace)
         });
         consumers.sort_unstable_by_key(|consumer| consumer.id);
-        let mut consumed = self.consumed_topics(view);
+        let mut consumed = self.topics_with_lag(open);
         let (mut rows, mut queues) = (Vec::new(), 0);
         for consumer in consumers {
             let mut ids = consumed.remove(&consumer.id).unwrap_or_default();

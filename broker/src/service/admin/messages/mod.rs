@@ -17,6 +17,7 @@ use super::AdminService;
 use crate::cluster::forward::Operation;
 use crate::group::BrokerGroup;
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result, resource};
+use crate::service::consumer_group::future_copy;
 use crate::service::routing::Target;
 use crate::service::{traced, validate};
 use crate::state::{StateView, SubscriptionGroup, Topic};
@@ -51,7 +52,7 @@ impl AdminService {
         .await
     }
 
-    /// Returns a consumer group. One that only other broker groups have so far gets the id 0, which has no progress.
+    /// Returns a consumer group, or a stand-in if only other broker groups have it so far.
     async fn consumer_group_in(
         &self,
         view: &StateView,
@@ -65,8 +66,7 @@ impl AdminService {
         }
         let found = self.broker.consumer_group(&group).await?;
         let found = found.ok_or_else(|| BrokerError::UnknownGroup { group: name.to_owned() })?;
-        let created_at = view.shared().index.applied();
-        Ok(Arc::new(SubscriptionGroup { id: 0, created_at, ..SubscriptionGroup::clone(&found) }))
+        Ok(future_copy(&found))
     }
 }
 
