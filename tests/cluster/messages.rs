@@ -1,5 +1,7 @@
 //! `consumerProgress`, `tail`, `dead-letter` and `explain`.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use mq_client::{FilterExpression, Message, Resolution};
@@ -104,7 +106,10 @@ fn stored_messages(cluster: &Cluster) {
     let last = &lines(&tail("--last 1"))[0];
     assert_eq!(last["body_hex"], "1b5b324affc29b");
     let id = last["message_id"].as_str().expect("an id");
-    cluster.admin("--timeout 20s queryMsgById -t stored -i").arg(id).exits(0, r"\u{1b}[2J\xff\u{9b}");
+    let query = format!("--timeout 20s queryMsgById -t stored -i {id}");
+    let piped = cluster.admin(&query).output().expect("mqadmin runs");
+    assert!(piped.stdout.ends_with(b"\n\x1b[2J\xff\xc2\x9b\n"), "{piped:?}");
+    assert_eq!(cluster.admin(&query).json()[0]["body_hex"], last["body_hex"]);
     cluster.admin("tail -t absent").exits(3, "absent");
 }
 
@@ -252,7 +257,7 @@ fn follow_through_a_failover(cluster: &Cluster) {
     cluster.start_all();
 }
 
-/// A remoting client of a development broker.
+/// A remoting client without credentials.
 struct Remoting(String);
 
 impl Remoting {
@@ -343,4 +348,81 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
     client.send_back("other", client.pull("other", "jobs", 1).expect("a message").0, 18);
     assert_eq!(admin("dead-letter redrive -g other --all")["redriven"], 1);
     assert_eq!(client.pull("other", "%RETRY%other", 0).expect("the redriven message").1, 0);
+}
+
+fn http_get(address: &str, path: &str) -> String {
+    let (mut stream, mut response) = (TcpStream::connect(address).expect("connected"), String::new());
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a valid timeout");
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("sent");
+    stream.read_to_string(&mut response).expect("a response");
+    response
+}
+
+/// Sums a consumer group's lag series over all brokers.
+fn exported_lag(cluster: &Cluster, group: &str) -> u64 {
+    let text =
+        ["b1", "b2", "b3"].map(|node| http_get(&cluster.address(node, "metrics"), "/metrics")).concat();
+    let label = format!("consumer_group=\"{group}\"");
+    let series = text
+        .lines()
+        .filter(|line| line.starts_with("rocketmq_consumer_lag_messages") && line.contains(&label));
+    series.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+}
+
+#[test]
+fn lag_counts_before_the_first_delivery() {
+    let cluster = Cluster::builder().three_groups().set("balance_leaders", "false").start();
+    cluster.admin("group create -g late --from-latest --broker-group broker-a").run();
+    cluster.admin("topic create -t spread").run();
+    cluster.admin("sendMessage -t spread -b broker-b -k x -p 1").run();
+    assert_eq!(progress(&cluster, "-g late -t spread").0, 1, "a copy starts at the oldest message");
+    assert_eq!(explain(&cluster, "spread", "late", "x")["state"], "no_consumer");
+    assert_eq!(cluster.receive("-t spread -g late --max 1 --wait 20s"), [1]);
+
+    cluster.admin("topic create -t empty").run();
+    assert!(cluster.receive("-t empty -g fresh").is_empty());
+    cluster.send("empty", 1..=10);
+    assert_eq!(progress(&cluster, "-g fresh").0, 10);
+    assert_eq!(progress(&cluster, "").0, 10);
+    wait_until("the lag is exported", || exported_lag(&cluster, "fresh") == 10);
+}
+
+#[test]
+fn dead_letter_in_another_broker_group_has_one_verdict() {
+    let builder = Cluster::builder().three_groups().set("limits.invisible_ms_min", "1000");
+    let cluster = builder.set("console.enabled", "true").start();
+    cluster.admin("group create -g own --max-attempts 1").run();
+    let client = Remoting(cluster.address("b1", "api"));
+    let shows_dead_letter = |query: &str| {
+        let page = http_get(&cluster.address("b1", "admin"), &format!("/message?{query}")).to_lowercase();
+        assert!(page.matches("dead lettered").count() == 1 && !page.contains("acknowledged or"), "{page}");
+    };
+    // The letter's broker group need not have the original topic.
+    for (offset, topic, options) in [(0, "wide", ""), (1, "narrow", "--broker-group broker-b")] {
+        cluster.admin(&format!("topic create -t {topic} {options}")).run();
+        cluster.admin(&format!("sendMessage -t {topic} -b broker-b -k k -p 1")).run();
+        let verdict = || explain(&cluster, topic, "own", "k");
+        let original = verdict();
+        let id = original["message_id"].as_str().expect("an id");
+        client.send(
+            "%RETRY%own",
+            &format!("UNIQ_KEY={id} KEYS=k RETRY_TOPIC={topic}"),
+            "j=17 l=16 n=broker-a",
+        );
+        wait_until("the undelivered original mentions the letter", || {
+            verdict()["reason"].to_string().contains("also a dead letter in broker-a")
+        });
+        cluster.receive(&format!("-t {topic} -g own --max 1 --wait 20s"));
+        let dead = verdict();
+        assert_eq!((&dead["state"], &dead["stored_ms"]), (&json!("dead_lettered"), &original["stored_ms"]));
+        shows_dead_letter(&format!("topic={topic}&id={id}&group=own"));
+        shows_dead_letter(&format!("topic=%25DLQ%25own&broker_group=broker-a&queue=0&offset={offset}"));
+    }
+    cluster.admin("explain -t absent -g own -k k").exits(3, "does not exist");
+
+    // A gRPC consumer's dead letter stays in its broker group.
+    cluster.admin("sendMessage -t narrow -b broker-b -p 2").run();
+    cluster.receive("-t narrow -g own --max 1 --wait 20s --no-ack --invisible 1s");
+    wait_until("it is a dead letter", || cluster.admin("dead-letter list -g own").json()["pending"] == 3);
+    shows_dead_letter("topic=%25DLQ%25own&broker_group=broker-b&queue=0&offset=0");
 }

@@ -1,5 +1,6 @@
 //! One message, and where it stands for the consumer groups.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
@@ -8,6 +9,7 @@ use mq_protocol::cluster::explain_message_request::By;
 use mq_protocol::cluster::explanation::State;
 use mq_protocol::cluster::{ExplainMessageRequest, Explanation};
 use mq_protocol::message::properties::name;
+use mq_protocol::names::DEAD_LETTER_PREFIX;
 
 use super::search::{self, Located};
 use super::topics::consumers_of;
@@ -37,11 +39,11 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
     if let (None, Some(offset)) = (message, offset) {
         return Err(Error::new(ErrorCode::NotFound, format!("the queue has no message at offset {offset}")));
     }
-    let (id, broker_group) =
-        message.map_or((id, ""), |found| (&found.record.message_id, &found.broker_group));
+    let id = message.map_or(id, |found| &found.record.message_id);
+    let origin = message.and_then(|message| Origin::of(&topic, message));
     let delivery = match id {
         "" => empty("Cannot be explained", "The message has no id."),
-        id => explanations(session, &topic, broker_group, id).await,
+        id => explanations(session, &topic, origin, id).await,
     };
     let body = html! {
         (warnings(&results.gaps))
@@ -57,6 +59,21 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         }
     };
     Ok(Page::live(if id.is_empty() { "Message".to_owned() } else { format!("Message {id}") }, body))
+}
+
+/// Where a dead letter failed.
+#[derive(Clone, Copy)]
+struct Origin<'a> {
+    group: &'a str,
+    topic: &'a str,
+}
+
+impl<'a> Origin<'a> {
+    fn of(topic: &'a Resource, message: &'a Located) -> Option<Self> {
+        let group = topic.name.strip_prefix(DEAD_LETTER_PREFIX)?;
+        let topics = [name::DLQ_ORIGIN_TOPIC, name::RETRY_TOPIC].map(|key| message.property(key));
+        Some(Self { group, topic: topics.into_iter().find(|topic| !topic.is_empty())? })
+    }
 }
 
 fn details(topic: &Resource, message: &Located) -> Markup {
@@ -111,12 +128,16 @@ fn properties(message: &Located) -> Markup {
     table(&["Name", "Value"], rows)
 }
 
-/// Explains the message for the consumer group that the request names, or else for those of its topic.
-async fn explanations(session: &Session, topic: &Resource, broker_group: &str, id: &str) -> Markup {
+/// Explains the message for the consumer group that the request names, or else for those of its topic. For the group
+/// in which a dead letter failed, it is a message of its original topic.
+async fn explanations(session: &Session, topic: &Resource, origin: Option<Origin<'_>>, id: &str) -> Markup {
     let params = &session.params;
     let request = |group: &str| ExplainMessageRequest {
         namespace: topic.namespace.clone(),
-        topic: topic.name.clone(),
+        topic: origin
+            .filter(|origin| origin.group == group)
+            .map_or(&*topic.name, |origin| origin.topic)
+            .to_owned(),
         consumer_group: group.to_owned(),
         by: Some(By::MessageId(id.to_owned())),
         ..ExplainMessageRequest::default()
@@ -125,14 +146,19 @@ async fn explanations(session: &Session, topic: &Resource, broker_group: &str, i
         "" => {
             let progress = consumers_of(session, topic).await.and_then(Result::ok);
             let names = progress.into_iter().flat_map(|progress| progress.groups.into_keys());
-            names.map(|(_, name)| name).filter(|name| session.permits(&request(name))).collect()
+            let owner = origin.map(|origin| origin.group);
+            let others = names.map(|(_, name)| name).filter(|name| Some(name.as_str()) != owner);
+            owner
+                .map(str::to_owned)
+                .into_iter()
+                .chain(others)
+                .filter(|name| session.permits(&request(name)))
+                .collect()
         }
         named => vec![named.to_owned()],
     };
     let requests: Vec<_> = groups.iter().take(GROUPS_MAX).map(|group| request(group)).collect();
-    let rows =
-        join_all(Vec::from_iter(requests.iter().map(|request| explain(session, broker_group, request))))
-            .await;
+    let rows = join_all(Vec::from_iter(requests.iter().map(|request| explain(session, request)))).await;
     html! {
         @if rows.is_empty() {
             (empty("No consumer group to show", "Name one to see where the message stands for it."))
@@ -150,10 +176,10 @@ async fn explanations(session: &Session, topic: &Resource, broker_group: &str, i
     }
 }
 
-async fn explain(session: &Session, broker_group: &str, request: &ExplainMessageRequest) -> Markup {
+async fn explain(session: &Session, request: &ExplainMessageRequest) -> Markup {
     let group = group_link(&resource(&request.namespace, &request.consumer_group));
     let row = |state: Markup, text: &str| html! { tr { th scope="row" { (group) } td { (state) } td.wrap { (text) } } };
-    let gathered = match session.gather(broker_group, request).await {
+    let gathered = match session.gather("", request).await {
         Ok(gathered) => gathered,
         Err(error) => return row(badge("bad", "Error"), &error.message),
     };
@@ -162,15 +188,50 @@ async fn explain(session: &Session, broker_group: &str, request: &ExplainMessage
         true => "No stored message has this id. Retention has deleted older messages of the topic.",
         false => "No stored message has this id.",
     };
+    let verdicts = gathered
+        .found
+        .iter()
+        .flat_map(|(name, response)| response.messages.iter().map(|verdict| (name.clone(), verdict.clone())));
+    let verdicts = merge(&request.topic, verdicts.collect());
     html! {
-        @for explanation in responses().flat_map(|response| &response.messages) {
+        @for (_, explanation) in &verdicts {
             (row(state(explanation), &explanation.reason))
         }
         @for gap in &gathered.gaps { (row(badge("warn", "Unknown"), gap)) }
-        @if gathered.gaps.is_empty() && responses().all(|response| response.messages.is_empty()) {
+        @if gathered.gaps.is_empty() && verdicts.is_empty() {
             (row(badge("plain", "Not found"), missing))
         }
     }
+}
+
+/// Keeps one verdict for a message of `topic` that has a retry or dead letter in another broker group: a delivery that is
+/// still to come, or else the dead letter, or else the newest copy. `mqadmin explain` applies the same rule.
+fn merge(topic: &str, mut verdicts: Vec<(String, Explanation)>) -> Vec<(String, Explanation)> {
+    verdicts.sort_by_key(|(_, verdict)| {
+        let rank = match verdict.state() {
+            State::AcknowledgedOrSkipped | State::BeforeStart | State::FilteredOut | State::NotQueued => 0,
+            State::DeadLettered => 1,
+            _ => 2,
+        };
+        Reverse((rank, verdict.topic != topic, verdict.store_time))
+    });
+    let mut merged: Vec<(String, Explanation)> = Vec::new();
+    for (group, verdict) in verdicts {
+        let same = merged.iter_mut().find(|(other, kept)| {
+            let is_copy = *other != group && (kept.topic != topic || verdict.topic != topic);
+            is_copy && !kept.message_id.is_empty() && kept.message_id == verdict.message_id
+        });
+        let Some((_, kept)) = same else {
+            merged.push((group, verdict));
+            continue;
+        };
+        kept.store_time = kept.store_time.min(verdict.store_time);
+        if verdict.state() == State::DeadLettered {
+            kept.reason = format!("{} It is also a dead letter in {group}.", kept.reason);
+        }
+    }
+    merged.sort_by_key(|(_, verdict)| Reverse(verdict.store_time));
+    merged
 }
 
 fn state(explanation: &Explanation) -> Markup {

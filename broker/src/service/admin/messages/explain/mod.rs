@@ -39,7 +39,13 @@ impl AdminService {
         check_key("a message id or key", key)?;
         let explain = |group: Arc<BrokerGroup>, _, deadline| async move {
             let view = group.open()?.view.clone();
-            let topic = find_topic(&view, &request.namespace, &request.topic)?;
+            let (topic, absence) = match find_topic(&view, &request.namespace, &request.topic) {
+                Ok(topic) => (topic, None),
+                Err(error) => match absent_topic(&view, request) {
+                    Some(topic) => (topic, Some(error)),
+                    None => return Err(error),
+                },
+            };
             let consumer = self.consumer_group_in(&view, &request.namespace, &request.consumer_group).await?;
             let own_topic = |prefix| view.topic(&consumer.namespace, &format!("{prefix}{}", consumer.name));
             let inquiry = Inquiry {
@@ -55,10 +61,20 @@ impl AdminService {
                 consumer,
                 deadline,
             };
-            blocking(move || inquiry.run()).await
+            let response = blocking(move || inquiry.run()).await?;
+            absence.filter(|_| response.messages.is_empty()).map_or(Ok(response), Err)
         };
         self.on_any_leader(cx, &request.group, request, explain).await
     }
+}
+
+/// Returns an empty stand-in for a topic that the broker group lacks, if the consumer group may have retries or dead
+/// letters of it here.
+fn absent_topic(view: &StateView, request: &ExplainMessageRequest) -> Option<Arc<Topic>> {
+    let consumer = view.group(&request.namespace, &request.consumer_group)?;
+    let own_topic = |prefix| view.topic(&consumer.namespace, &format!("{prefix}{}", consumer.name));
+    let own = own_topic(RETRY_PREFIX).or_else(|| own_topic(DEAD_LETTER_PREFIX))?;
+    Some(Arc::new(Topic { id: u32::MAX, name: request.topic.clone(), queues: 0, ..Topic::clone(&own) }))
 }
 
 /// One request. Its methods block on disk.
