@@ -60,7 +60,7 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     println!("seed     {}", settings.seed);
     std::fs::create_dir_all(&settings.out)
         .with_context(|| format!("cannot create {}", settings.out.display()))?;
-    let checker = Checker::named(settings.workload.name)?;
+    Checker::named(settings.workload.name)?;
     let run = format!("{:08x}", stream(settings.seed, "run").random::<u32>() ^ std::process::id());
     let began = Instant::now();
     let cluster = Arc::new(Cluster::up(&settings.cluster).await?);
@@ -75,7 +75,7 @@ pub async fn test(settings: Settings) -> anyhow::Result<ExitCode> {
     let context = Context { settings, run, cluster, observer, recorder };
     let mut driver = (context.settings.workload.driver)(&context);
     driver.set_up(&context).await?;
-    let phases = Phases { context: &context, checker };
+    let phases = Phases { context: &context };
     phases.wait_until_routed().await?;
     let dir = context.cluster.dir().display();
     println!("start    {:.1} s   cluster in {dir}", began.elapsed().as_secs_f64());
@@ -134,7 +134,6 @@ async fn check_and_report(
 
 struct Phases<'a> {
     context: &'a Context,
-    checker: &'static Checker,
 }
 
 impl Phases<'_> {
@@ -196,25 +195,35 @@ impl Phases<'_> {
         observer.wait_until_routed(&settings.workload.topic(), &cluster.clients, RECOVERY_TIMEOUT).await
     }
 
-    /// Extends the main phase, with faults, until a slow host has issued enough sends for a verdict.
+    /// Extends the main phase, with faults, until the load has done enough for a verdict. How much it does in a
+    /// given time depends on the host, the seed and the outages.
     async fn extend_main_phase(&self, nemesis: &Nemesis) -> anyhow::Result<()> {
-        let shortfall = || {
-            let (issued, planned) = self.context.recorder.sends(self.checker.is_send);
-            checker::coverage::missing_sends(issued, planned)
-        };
-        let Some(reason) = shortfall() else { return Ok(()) };
-        println!("longer   {reason}");
+        let shortfalls = self.shortfalls().await;
+        if shortfalls.is_empty() {
+            return Ok(());
+        }
+        println!("longer   {}", shortfalls.join("; "));
         let (stop, end) = (AtomicBool::new(false), Instant::now() + 2 * self.context.settings.time_limit);
-        let sent = async {
-            while shortfall().is_some() && Instant::now() < end {
-                tokio::time::sleep(Duration::from_millis(500)).await;
+        let covered = async {
+            loop {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                if Instant::now() >= end || self.shortfalls().await.is_empty() {
+                    break;
+                }
             }
             stop.store(true, Ordering::Relaxed);
         };
         let faults =
             async { if nemesis.classes.is_empty() { Ok(()) } else { nemesis.run(&stop, end).await } };
-        let ((), injected) = tokio::join!(sent, faults);
+        let ((), injected) = tokio::join!(covered, faults);
         injected
+    }
+
+    /// Returns nothing for a history that cannot be checked; the final check reports that.
+    async fn shortfalls(&self) -> Vec<String> {
+        let history = self.context.recorder.snapshot();
+        let checked = tokio::task::spawn_blocking(move || checker::shortfalls(&history)).await;
+        checked.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     async fn compare_members(&self) -> anyhow::Result<()> {

@@ -6,8 +6,8 @@ use super::{Checker, Findings};
 use crate::history::record::{Fault, Payload, Record};
 use crate::history::{History, Operation, Outcome, queues};
 
-const OK_IN_MAIN: u64 = 50;
-const OK_IN_FINAL: u64 = 20;
+const OK_IN_MAIN: usize = 50;
+const OK_IN_FINAL: usize = 20;
 /// Minimum number of effective faults per class.
 pub const FAULTS_PER_CLASS: u64 = 2;
 /// Minimum number of leader changes if any fault targets the leader.
@@ -28,28 +28,40 @@ pub fn time_of(records: &[Record], phase: &str) -> Option<u64> {
 
 /// Describes each unmet coverage requirement.
 pub fn missing(history: &History, operations: &[Operation], checker: &Checker) -> Vec<String> {
-    let records = &history.records;
-    let mut missing = Vec::new();
-    let heal = time_of(records, "heal").unwrap_or(u64::MAX);
-    let last = time_of(records, "final").unwrap_or(u64::MAX);
-    for (phase, least) in [("main", OK_IN_MAIN), ("final", OK_IN_FINAL)] {
-        for function in checker.functions {
-            let in_phase = |op: &&Operation| if phase == "main" { op.start < heal } else { op.start >= last };
-            let counted = operations.iter().filter(|op| op.outcome == Outcome::Ok).filter(in_phase);
-            let ok = counted.filter(|op| op.values.function() == *function).count() as u64;
-            if ok < least {
-                missing.push(format!("{ok} OK of {function} in phase {phase}, at least {least} are needed"));
-            }
-        }
-    }
+    let mut missing = missing_load(history, operations, checker);
+    let last = time_of(&history.records, "final").unwrap_or(u64::MAX);
+    let in_final = &operations[operations.partition_point(|op| op.start < last)..];
+    missing.extend(missing_successes(in_final, checker, "final", OK_IN_FINAL));
     missing.extend(missing_faults(history));
     missing.extend(missing_digests(history));
-    let sends = operations.iter().filter(|c| c.start < heal && (checker.is_send)(&c.values)).count();
-    missing.extend(missing_sends(sends, history.header.planned_sends));
     if history.footer.as_ref().is_none_or(|footer| footer.end != "complete") {
         missing.push("the run did not finish".into());
     }
     missing
+}
+
+/// Describes the operations that the main phase lacks.
+pub(super) fn missing_load(history: &History, operations: &[Operation], checker: &Checker) -> Vec<String> {
+    let heal = time_of(&history.records, "heal").unwrap_or(u64::MAX);
+    let in_main = &operations[..operations.partition_point(|op| op.start < heal)];
+    let mut missing = missing_successes(in_main, checker, "main", OK_IN_MAIN);
+    let sends = in_main.iter().filter(|op| (checker.is_send)(&op.values)).count();
+    missing.extend(missing_sends(sends, history.header.planned_sends));
+    missing
+}
+
+fn missing_successes(operations: &[Operation], checker: &Checker, phase: &str, least: usize) -> Vec<String> {
+    let missing = checker.functions.iter().filter_map(|function| {
+        let ok =
+            operations.iter().filter(|op| op.outcome == Outcome::Ok && op.values.function() == *function);
+        too_few(&format!("OK of {function} in phase {phase}"), ok.count(), least)
+    });
+    missing.collect()
+}
+
+/// Describes the shortfall if `count` is below `least`.
+pub(super) fn too_few(what: &str, count: usize, least: usize) -> Option<String> {
+    (count < least).then(|| format!("{count} {what}, at least {least} are needed"))
 }
 
 /// Describes the shortfall if too few of the planned sends were issued.
@@ -119,7 +131,7 @@ pub(super) fn stored(history: &History, what: &str, counts: &[usize]) -> Finding
     for (index, group) in history.header.broker_groups.iter().enumerate() {
         let stored = counts.get(index).copied().unwrap_or(0);
         if stored < STORED_PER_BROKER_GROUP {
-            findings.missing.push(format!(
+            findings.shortfalls.push(format!(
                 "{group} stored {stored} {what} of phase main, at least {STORED_PER_BROKER_GROUP} are needed"
             ));
         }
@@ -186,7 +198,7 @@ fn leaders(records: &[Record]) -> BTreeMap<&str, BTreeMap<u64, &str>> {
 #[cfg(test)]
 mod tests {
     use crate::checker::test_util::HistoryBuilder;
-    use crate::checker::{Verdict, check};
+    use crate::checker::{Verdict, check, shortfalls};
     use crate::history::record::{Digest, Fault, Footer, Payload, Phase, Role, Status};
 
     fn phase(name: &str) -> Payload {
@@ -250,6 +262,45 @@ mod tests {
     #[test]
     fn sufficient_coverage_is_valid() {
         assert_eq!(run(60, 20, 2, 3), (Verdict::Valid, Vec::new()));
+    }
+
+    #[test]
+    fn the_main_phase_needs_every_function_even_after_the_planned_sends() {
+        let after_acks = |acks| {
+            let mut builder = HistoryBuilder::new(&["g"]);
+            for n in 0..60 {
+                let mid = format!("m{n}");
+                builder.sent(&mid, 0, n).delivered("g", &mid, 0, n, 1);
+                if n < acks {
+                    builder.acked("g", &mid);
+                }
+            }
+            let mut history = builder.history();
+            history.header.planned_sends = 60;
+            shortfalls(&history).expect("well-formed history")
+        };
+        assert_eq!(after_acks(40), ["40 OK of ack in phase main, at least 50 are needed"]);
+        assert_eq!(after_acks(50), [""; 0]);
+    }
+
+    #[test]
+    fn shortfalls_include_a_workloads_own_counts_but_not_its_final_reads() {
+        for (workload, included, excluded) in [
+            ("meta", "compare-and-set", "final"),
+            ("offset", "acknowledged resets", "final"),
+            ("txn", "rollbacks", "drained"),
+            ("dedup", "fenced", "stored"),
+            ("dlq", "stored", "dead letter"),
+        ] {
+            let mut builder = HistoryBuilder::new(&["g"]);
+            builder.three_broker_groups();
+            let mut history = builder.history();
+            history.header.workload = workload.into();
+            let during = shortfalls(&history).expect("well-formed history").join("\n");
+            assert!(during.contains(included) && !during.contains(excluded), "{workload}: {during}");
+            let after = check(&history).expect("well-formed history").missing.join("\n");
+            assert!(after.contains(included) && after.contains(excluded), "{workload}: {after}");
+        }
     }
 
     #[test]

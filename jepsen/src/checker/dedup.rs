@@ -48,6 +48,8 @@ fn check(history: &History, operations: &[Operation]) -> Findings {
     merged.extend(messages.values().filter_map(|attempts| merge(attempts, &positions)));
     merged.sort_by_key(|op| op.invoked);
     let mut findings = scanned::check_log(history, &merged);
+    // Only the final scan reads this workload's messages.
+    findings.missing.append(&mut findings.shortfalls);
     let scans = log::complete_scans(operations);
     for (mid, attempts) in &messages {
         let mut acknowledged =
@@ -183,9 +185,6 @@ fn cover(history: &History, messages: &BTreeMap<&str, Vec<Attempt<'_>>>, finding
         (across, failovers, "messages acknowledged before and after a leader change"),
         (fenced, 1, "attempts fenced by a newer epoch"),
     ] {
-        findings.notes.push(format!("{what}: {count}"));
-        findings
-            .missing
-            .extend((count < least).then(|| format!("{count} {what}, at least {least} are needed")));
+        findings.require(what, count, least);
     }
 }

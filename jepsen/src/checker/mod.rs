@@ -86,9 +86,19 @@ pub struct Report {
 #[derive(Debug, Default)]
 struct Findings {
     anomalies: Vec<Anomaly>,
-    /// Unmet coverage requirements.
+    /// Unmet coverage requirements that are known during the main phase, and that more load can meet.
+    shortfalls: Vec<String>,
+    /// The other unmet coverage requirements.
     missing: Vec<String>,
     notes: Vec<String>,
+}
+
+impl Findings {
+    /// Notes how often the run did `what`, and requires it at least `least` times.
+    fn require(&mut self, what: &str, count: usize, least: usize) {
+        self.notes.push(format!("{what}: {count}"));
+        self.shortfalls.extend(coverage::too_few(what, count, least));
+    }
 }
 
 /// The checker of one workload. The checks that apply to all workloads run in addition.
@@ -135,6 +145,7 @@ pub fn check(history: &History) -> Result<Report, HistoryError> {
     let mut notes = availability::notes(&history.records, &operations, checker.functions);
     notes.extend(findings.notes);
     let mut missing = (checker.coverage)(history, &operations, checker);
+    missing.extend(findings.shortfalls);
     missing.extend(findings.missing);
     let mut anomalies = findings.anomalies;
     anomalies.extend(script::check(&history.records));
@@ -146,6 +157,15 @@ pub fn check(history: &History) -> Result<Report, HistoryError> {
         (true, false) => Verdict::Unknown,
     };
     Ok(Report { verdict, anomalies, missing, counts, notes })
+}
+
+/// Describes the coverage that a history in its main phase still needs from the load.
+pub fn shortfalls(history: &History) -> Result<Vec<String>, HistoryError> {
+    let checker = Checker::named(&history.header.workload)?;
+    let operations = history.operations()?;
+    let mut shortfalls = coverage::missing_load(history, &operations, checker);
+    shortfalls.extend((checker.check)(history, &operations).shortfalls);
+    Ok(shortfalls)
 }
 
 /// Counts operations by function and outcome, with keys such as `send.ok`.

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::clock::Skews;
-use super::{Anomaly, log};
+use super::{Anomaly, coverage, log};
 use crate::history::record::{Payload, Record};
 use crate::history::{History, Operation, Outcome};
 
@@ -206,13 +206,15 @@ fn lost((mid, send): (&str, &Operation), message: &MessageHistory<'_>, scans: &S
     })
 }
 
-/// Describes missing coverage: incomplete scans and too few operations of a kind.
-pub fn missing(history: &History, operations: &[Operation], transactions: bool) -> Vec<String> {
+/// Describes the incomplete scans.
+pub fn missing_scans(history: &History, operations: &[Operation]) -> Vec<String> {
     let scans = log::complete_scans(operations);
     let nodes = history.header.scanners.iter().filter(|node| !scans.contains_key(node.as_str()));
-    let mut missing: Vec<String> = nodes
-        .map(|node| format!("not every queue was read through {node}: losses cannot be excluded"))
-        .collect();
+    nodes.map(|node| format!("not every queue was read through {node}: losses cannot be excluded")).collect()
+}
+
+/// Describes each kind of operation that was too rare.
+pub fn missing_operations(history: &History, operations: &[Operation], transactions: bool) -> Vec<String> {
     let count = |wanted: fn(&Payload) -> bool| {
         operations.iter().filter(|op| op.outcome == Outcome::Ok && wanted(&op.values)).count()
     };
@@ -226,9 +228,7 @@ pub fn missing(history: &History, operations: &[Operation], transactions: bool) 
     } else {
         vec![("recalls", count(|values| matches!(values, Payload::Recall(_))))]
     };
-    let few = kinds.into_iter().filter(|(_, count)| *count < 10);
-    missing.extend(few.map(|(kind, count)| format!("{count} {kind}, at least 10 are needed")));
-    missing
+    kinds.into_iter().filter_map(|(kind, count)| coverage::too_few(kind, count, 10)).collect()
 }
 
 /// Returns statistics for the summary.

@@ -16,7 +16,7 @@ fn check(history: &History, operations: &[Operation], is_fifo: bool) -> Findings
     if is_fifo {
         repeats::check(history, operations, &mut findings);
     }
-    let Findings { mut anomalies, mut missing, mut notes } = findings;
+    let Findings { mut anomalies, shortfalls, mut missing, mut notes } = findings;
     let mut operations = operations.to_vec();
     repeats::flatten(&mut operations);
     let copies = copies::separate(history, &mut operations);
@@ -37,5 +37,5 @@ fn check(history: &History, operations: &[Operation], is_fifo: bool) -> Findings
     } else {
         order::delivery_order(&deliveries)
     });
-    Findings { anomalies, missing, notes }
+    Findings { anomalies, shortfalls, missing, notes }
 }

@@ -25,10 +25,7 @@ pub(super) fn check_log(history: &History, operations: &[Operation]) -> Findings
 }
 
 fn check_script(history: &History, operations: &[Operation]) -> Findings {
-    Findings {
-        missing: log::missing(&script::scanners(history), operations),
-        ..check_log(history, operations)
-    }
+    Findings { shortfalls: Vec::new(), ..check_log(history, operations) }
 }
 
 fn check_pending(history: &History, operations: &[Operation], transactions: bool) -> Findings {
@@ -36,7 +33,8 @@ fn check_pending(history: &History, operations: &[Operation], transactions: bool
     if !coverage::drained(history) {
         findings.missing.push("pending messages were not drained: losses cannot be excluded".into());
     }
-    findings.missing.extend(pending::missing(history, operations, transactions));
+    findings.missing.extend(pending::missing_scans(history, operations));
+    findings.shortfalls.extend(pending::missing_operations(history, operations, transactions));
     findings.notes.extend(pending::notes(history, operations));
     findings.anomalies.extend(pending::check(history, operations));
     findings

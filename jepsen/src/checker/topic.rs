@@ -272,7 +272,7 @@ fn cover(history: &History, topics: &BTreeMap<&str, Topic<'_>>) -> Findings {
     findings.missing.extend(unread);
     for (count, what) in [(recreated, "recreated after they had messages"), (shrunk, "shrunk")] {
         findings.notes.push(format!("topics that were {what}: {count}"));
-        findings.missing.extend((count == 0).then(|| format!("no topics were {what}")));
+        findings.shortfalls.extend((count == 0).then(|| format!("no topics were {what}")));
     }
     findings
 }

@@ -198,11 +198,10 @@ impl Recorder {
         self.record(Process::Role(role), Kind::Info, op, Vec::new(), None);
     }
 
-    /// Returns the numbers of invoked and planned sends.
-    pub fn sends(&self, is_send: fn(&record::Payload) -> bool) -> (usize, u64) {
+    /// Returns a copy of the history so far.
+    pub fn snapshot(&self) -> History {
         let inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        let begun = inner.records.iter().filter(|r| r.ty == Kind::Invoke && is_send(&r.op));
-        (begun.count(), inner.header.planned_sends)
+        History { header: inner.header.clone(), records: inner.records.clone(), footer: None }
     }
 
     /// Returns the nanoseconds since the start.

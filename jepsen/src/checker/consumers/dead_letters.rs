@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{effective, end, require};
+use super::{effective, end};
 use crate::checker::{Anomaly, Delivered, Findings, by_message, coverage, deliveries, lease, order, queue};
 use crate::history::consumers::ConsumerOp;
 use crate::history::record::{Delivery, Payload};
@@ -80,12 +80,10 @@ fn coverage_of(
     for (what, forwarded) in
         [("dead letters after the last attempt", false), ("forwarded dead letters", true)]
     {
-        require(
-            &mut findings,
-            what,
-            dead().filter(|fate| fate.forwarded == forwarded).count(),
-            DEAD_LETTERS_MIN,
-        );
+        // Only the final scan reads dead letters.
+        let count = dead().filter(|fate| fate.forwarded == forwarded).count();
+        findings.notes.push(format!("{what}: {count}"));
+        findings.missing.extend(coverage::too_few(what, count, DEAD_LETTERS_MIN));
     }
     let stored: BTreeSet<_> = dead().map(|fate| queues::broker_group(fate.letters[0].1.queue)).collect();
     let empty = history.header.broker_groups.iter().enumerate().filter(|(index, _)| !stored.contains(index));

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{effective, end, nanos, require};
+use super::{effective, end, nanos};
 use crate::checker::{Anomaly, Findings, coverage};
 use crate::history::consumers::{ConsumerOp, EXPIRY_TESTED_FROM, LATE_REQUEST, LOCK_LEASE};
 use crate::history::{History, Operation, Outcome, queues};
@@ -54,10 +54,10 @@ pub(super) fn check(history: &History, operations: &[Operation]) -> Findings {
         );
     }
     let mut findings = Findings { anomalies, ..coverage::stored(history, "locks", &grants) };
-    require(&mut findings, "rejected lock requests", rejections, REJECTIONS_MIN);
+    findings.require("rejected lock requests", rejections, REJECTIONS_MIN);
     let main = time_of("heal").zip(time_of("main")).map_or(0, |(heal, main)| heal.saturating_sub(main));
     let least = if main >= nanos(EXPIRY_TESTED_FROM) { grants.len().max(1) } else { 0 };
-    require(&mut findings, "expired locks taken over", expired, least);
+    findings.require("expired locks taken over", expired, least);
     findings
 }
 

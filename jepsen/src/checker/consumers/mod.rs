@@ -7,7 +7,7 @@ pub(super) mod repeats;
 
 use std::time::Duration;
 
-use super::{Checker, Findings};
+use super::Checker;
 use crate::history::consumers::ConsumerOp;
 use crate::history::record::Payload;
 use crate::history::{Operation, Outcome};
@@ -34,14 +34,6 @@ pub(super) fn effective(operations: &[Operation]) -> impl Iterator<Item = (&Oper
         Payload::Consumer(values) => Some((op, values)),
         _ => None,
     })
-}
-
-/// Notes how often the run did `what`, and requires it at least `least` times.
-fn require(findings: &mut Findings, what: &str, count: usize, least: usize) {
-    findings.notes.push(format!("{what}: {count}"));
-    if count < least {
-        findings.missing.push(format!("{count} {what}, at least {least} are needed"));
-    }
 }
 
 /// Returns the completion time, which is infinite for a pending operation.

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{end, nanos, require};
+use super::{end, nanos};
 use crate::checker::{Anomaly, Findings, coverage, deliveries, order, queue};
 use crate::history::consumers::{ConsumerOp, Update};
 use crate::history::record::Payload;
@@ -75,7 +75,7 @@ pub(super) fn check(history: &History, operations: &[Operation], repeats: bool) 
         }
     }
     let mut findings = coverage::stored(history, "commits", &commits);
-    require(&mut findings, "acknowledged resets", resets, RESETS_MIN);
+    findings.require("acknowledged resets", resets, RESETS_MIN);
     let (mut late, mut repeated) = (0, 0);
     for ((group, queue), register) in &registers {
         let versions = register.versions(repeats);

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{effective, nanos, require};
+use super::{effective, nanos};
 use crate::checker::{Anomaly, Findings, deliveries, lease};
 use crate::history::consumers::{ConsumerOp, Repeat};
 use crate::history::record::Payload;
@@ -61,7 +61,7 @@ pub(in crate::checker) fn check(history: &History, operations: &[Operation], fin
         }
     }
     // Histories of earlier releases have no repeated receives. Otherwise, at most half may be excused.
-    require(findings, "repeated receives with messages", checked, excused.max(usize::from(issued > 0)));
+    findings.require("repeated receives with messages", checked, excused.max(usize::from(issued > 0)));
 }
 
 /// Turns each repeated receive into a receive of only its additional deliveries.

@@ -137,7 +137,7 @@ fn cover(history: &History, changes: &[(&Operation, &KvChange)], findings: &mut 
     let (conflicts, compared) = (conflicts.count(), compared.count());
     findings.notes.push(format!("compare-and-set: {compared}, of these in conflict: {conflicts}"));
     if conflicts == 0 || conflicts == compared {
-        findings.missing.push("compare-and-set must both succeed and fail".into());
+        findings.shortfalls.push("compare-and-set must both succeed and fail".into());
     }
     let terms = history.records.iter().filter_map(|record| match &record.op {
         Payload::Status(status) if status.leads && status.group == "name" => Some(status.term),

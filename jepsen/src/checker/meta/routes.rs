@@ -54,12 +54,12 @@ pub(super) fn check(history: &History, ops: &[(&Operation, &MetaOp)]) -> Finding
             let text = format!(
                 "{group}: {count} routed leaders were checked, at least {ROUTED_LEADERS_MIN} are needed"
             );
-            findings.missing.push(text);
+            findings.shortfalls.push(text);
         }
     }
     findings.notes.push(format!("reports of deposed leaders that were rejected: {late_reports}"));
     if late_reports == 0 && coverage::leader_changes(&history.records) >= coverage::LEADER_CHANGES {
-        findings.missing.push("no report of a deposed leader was rejected".into());
+        findings.shortfalls.push("no report of a deposed leader was rejected".into());
     }
     if !coverage::drained(history) {
         findings.missing.push("the final route was not read".into());
