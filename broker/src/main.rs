@@ -55,7 +55,7 @@ enum Command {
     ForceRecover(ForceRecover),
     /// Send this broker's copy of the users and access rules to rebuilt name servers that have none.
     RestoreUsers(ConfigArgs),
-    /// Restore broker groups from a backup into an empty data directory, with this node as their only member.
+    /// Restore broker groups from a backup, with this node as their only member. It must hold no data of them.
     Restore {
         #[command(flatten)]
         config: ConfigArgs,

@@ -173,10 +173,10 @@ impl Endpoint {
         let rpc = async {
             self.faults.wait_for_link(member).await;
             let response = rpc.await;
-            if let Some(successor) = response.as_ref().err().and_then(fence::successor)
+            if let Some(rival) = response.as_ref().err().and_then(fence::rival)
                 && let Some(owner) = self.owner()
             {
-                fence::enforce(owner.context(), successor).await;
+                fence::enforce(owner.context(), rival).await;
             }
             response.map_err(|status| status.message().to_owned())
         };

@@ -108,7 +108,7 @@ fn restore(cluster: &Cluster, node: &str, backup: &Path) -> Command {
 }
 
 /// Returns the API addresses that the name servers know for each broker group, once they respond.
-fn registered(cluster: &Cluster) -> Option<Vec<Vec<String>>> {
+pub(crate) fn registered(cluster: &Cluster) -> Option<Vec<Vec<String>>> {
     let groups = block_on(async { cluster.client().build().expect("valid").admin().broker_groups().await });
     let addresses =
         |members: Vec<mq_protocol::cluster::MemberStatus>| members.into_iter().map(|m| m.api_address);

@@ -4,7 +4,9 @@ use assert_cmd::Command;
 use mq_tests::{
     Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, command, read, wait_for, wait_until,
 };
+use rustix::process::Signal;
 
+use crate::backup::registered;
 use crate::{array, raft_groups};
 
 /// Returns a command of a node's server program, with the node's settings.
@@ -39,6 +41,97 @@ fn wait_until_fenced(cluster: &Cluster, node: &str) {
     });
 }
 
+/// Waits until the name servers know `node` as the only member of all three broker groups.
+fn wait_until_registered(cluster: &Cluster, node: &str) {
+    let api = cluster.address(node, "api");
+    let port = &api[api.rfind(':').expect("a port")..];
+    let is_alone = |members: &&Vec<String>| matches!(&members[..], [only] if only.ends_with(port));
+    wait_until("the recovered groups are registered", || {
+        registered(cluster).is_some_and(|groups| groups.iter().filter(is_alone).count() == 3)
+    });
+}
+
+#[test]
+fn a_mistaken_recovery_does_not_start_beside_the_majority() {
+    let cluster = Cluster::builder().three_groups().start();
+    cluster.admin("topic create --topic orders --queues 2").run();
+    cluster.admin("group create --group billing").run();
+    cluster.send("orders", 1..=50);
+    cluster.verify_replicas();
+    cluster.kill(&["b1", "b2", "b3"]);
+    server(&cluster, "b1", "force-recover --yes").run();
+    cluster.start_node("b2", None);
+    cluster.start_node("b3", None);
+    cluster.send("orders", 51..=100);
+
+    server(&cluster, "b1", "").exits(72, "a former member is running");
+    cluster.send("orders", 101..=150);
+    assert_exactly_once(&cluster.receive("--topic orders --group billing"), 150);
+}
+
+#[test]
+fn a_second_recovery_fences_the_first() {
+    let cluster = Cluster::builder().three_groups().start();
+    // The name servers must not wait for the first group to fall silent.
+    for node in ["n1", "n2", "n3"] {
+        cluster.edit_config(node, |config| format!("limits.lost_after_ms = 600000\n{config}"));
+        cluster.restart(node);
+    }
+    cluster.verify_replicas();
+    cluster.kill(&["b1", "b2", "b3"]);
+    // Each run starts a generation, so that of b2 is the later one.
+    for node in ["b1", "b2", "b2"] {
+        server(&cluster, node, "force-recover --yes").run();
+    }
+    cluster.start_node("b1", None);
+    wait_until_registered(&cluster, "b1");
+    server(&cluster, "b2", "").exits(72, "a former member is running");
+
+    cluster.signal("b1", Signal::STOP);
+    cluster.start_node("b2", None);
+    wait_until_registered(&cluster, "b2");
+    cluster.signal("b1", Signal::CONT);
+    wait_until_fenced(&cluster, "b1");
+}
+
+#[test]
+fn a_lost_broker_group_is_restored_beside_the_others() {
+    let cluster = Cluster::builder().three_groups().secure().start();
+    cluster.admin("topic create --topic orders --queues 2").run();
+    cluster.admin("group create --group billing").run();
+    cluster.send("orders", 1..=100);
+    let (backup, brokers) = (cluster.scratch("backup"), ["b1", "b2", "b3"]);
+    cluster.admin("backup --to").arg(&backup).run();
+    cluster.kill(&brokers);
+    for node in brokers {
+        std::fs::remove_dir_all(cluster.path(node, "data/broker-b")).expect("removed");
+    }
+    let restore =
+        |options: &str| server(&cluster, "b1", &format!("restore --from {} {options}", backup.display()));
+    restore("--group broker-b").run();
+    // The repetition of an interrupted restore must not delete the healthy groups.
+    std::fs::write(cluster.path("b1", "data/RESTORING"), "broker-b\n").expect("written");
+    restore("").exits(1, "--group");
+    restore("--group broker-a").exits(1, "broker-b is unfinished");
+    restore("--group broker-b").run();
+
+    cluster.admin("forgetBrokerGroup -b broker-b").run();
+    cluster.start_node("b1", None);
+    for node in ["b2", "b3"] {
+        cluster.edit_config(node, |config| config.replace("join = false", "join = true"));
+        cluster.start_node(node, None);
+    }
+    wait_until("the restored group is registered", || {
+        registered(&cluster).is_some_and(|groups| groups.len() == 3)
+    });
+    for node in ["b2", "b3"] {
+        join(&cluster, node).args(["--brokerName", "broker-b"]).run();
+    }
+    wait_for("the cluster is healthy", TIMEOUT, || cluster.admin("status").try_json());
+    cluster.verify_replicas();
+    assert_exactly_once(&cluster.receive("--topic orders --group billing"), 100);
+}
+
 #[test]
 fn one_survivor_replaces_a_lost_majority_and_fences_it() {
     let cluster = Cluster::builder().three_groups().secure().start();
@@ -64,6 +157,7 @@ fn one_survivor_replaces_a_lost_majority_and_fences_it() {
     }
     cluster.start_node("n1", None);
     cluster.start_node("b1", None);
+    wait_until_registered(&cluster, "b1");
 
     // The old majority returns with its longer log.
     for node in ["b2", "b3", "n2", "n3"] {

@@ -75,7 +75,7 @@ lose_disks() {
   step "h2 and h3 lose their disks"
   # Afterwards h1 has every entry, so the recovery may lose nothing.
   mqadmin verify
-  for host in h2 h3; do ssh $host 'systemctl kill raftmq-broker raftmq-namesrv && rm -r /var/lib/raftmq/*/*'; done
+  for host in h2 h3; do ssh $host 'systemctl kill raftmq-broker raftmq-namesrv && find /var/lib/raftmq -mindepth 2 -delete'; done
   if mqadmin --timeout 500ms status; then fail "one host of three is healthy"; fi
 }
 

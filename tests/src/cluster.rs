@@ -283,8 +283,9 @@ impl Cluster {
         std::fs::remove_dir_all(self.path(node, "data")).expect("failed to delete the data directory");
     }
 
+    /// Sends a signal to a node's recorded process.
     #[track_caller]
-    fn signal(&self, node: &str, signal: Signal) -> Pid {
+    pub fn signal(&self, node: &str, signal: Signal) -> Pid {
         let pid = self.pid(node).try_into().ok().and_then(Pid::from_raw).expect("invalid pid");
         // The pid of a child cannot be reused before it is reaped, so this never signals another process.
         let running = matches!(rustix::process::waitpid(Some(pid), WaitOptions::NOHANG), Ok(None));

@@ -142,11 +142,6 @@ impl Reporter {
         };
         let Some(response) = outcome else { return Round::Failed };
         self.group.raft.fence(&response.owner_uuid).await;
-        if mq_raft::recovery::supersedes(&status.group_uuid, &response.owner_uuid) {
-            let reason =
-                "the name servers accept this recovered group once its predecessor has stopped reporting";
-            return Round::Rejected(reason.to_owned());
-        }
         if let Some(result) = response.result.filter(|result| result.code != v2::Code::Ok as i32) {
             let transient = result.code == v2::Code::ProxyTimeout as i32;
             return if transient { Round::Failed } else { Round::Rejected(result.message) };

@@ -97,11 +97,11 @@ async fn process(
     Ok(ReportResponse { name_servers, ..build_response(outcome, record, tables.stamp(), &group) })
 }
 
-/// A group that still reports is not replaced, so a mistaken recovery cannot take its routes.
+/// A recovered group already acknowledges writes when it reports, so a predecessor that still runs must be fenced at once.
 fn replaces_lost_group(node: &Node, report: &NameReport) -> bool {
     let tables = node.state.read();
     let record = tables.table.group(&report.broker_group).map(|group| group.record());
-    record.is_some_and(|record| record.lost && supersedes(&report.group_uuid, &record.group_uuid))
+    record.is_some_and(|record| supersedes(&report.group_uuid, &record.group_uuid))
 }
 
 /// Returns the outcome of a heartbeat or a fenced report, which need no log entry. This is safe because the

@@ -1,7 +1,7 @@
 //! The servers' `restore` command.
 //!
 //! The file [`DataLock::RESTORING`] marks the data directory from before the first change until every group has its new
-//! identity. No server starts on a marked directory, and another restore begins again.
+//! identity. No server starts on a marked directory. The file lists the groups, which another restore may delete to begin again.
 
 use std::error::Error;
 use std::fs::Permissions;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use mq_protocol::backup::{self, MANIFEST, MANIFEST_BYTES_MAX};
 use mq_protocol::cluster::{BackupGroup, BackupManifest};
 use mq_runtime::random::Random;
-use mq_store::fs::{OpenMode, create_dir_durably};
+use mq_store::fs::create_dir_durably;
 use mq_store::{DataLock, EncodedItem, FileSystem, OsFileSystem, State, StoreError};
 
 use super::install::Installed;
@@ -21,7 +21,7 @@ use super::records;
 use crate::apply::MakeApply;
 use crate::config::GroupConfig;
 use crate::recovery::command::check_owner;
-use crate::recovery::{Origin, Recovery};
+use crate::recovery::{Origin, Recovery, marker};
 
 /// What a data directory may contain and still count as empty.
 const HARMLESS: [&str; 5] = ["LOCK", DataLock::RESTORING, "headroom", "tls", "lost+found"];
@@ -31,7 +31,7 @@ type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 /// Returns the commands that adapt a state at the given feature level to its new cluster.
 pub type Detach<'a> = &'a dyn Fn(&dyn State, u32) -> Result<Vec<EncodedItem>>;
 
-/// A request to restore groups into the empty data directory of a stopped node.
+/// A request to restore groups into the data directory of a stopped node, which is empty or holds only other broker groups.
 pub struct Restore<'a> {
     /// The backup's directory.
     pub from: &'a Path,
@@ -87,7 +87,7 @@ impl Restore<'_> {
             println!("{}: in the backup, but not restored on this node", group.name);
         }
         println!(
-            "Restored. Start this node. Then start the others with empty data directories and `join`, and run `mqadmin joinNode`."
+            "Restored. Start this node. Then start the others with `join` and without their data of these groups, and run `mqadmin joinNode`."
         );
         Ok(())
     }
@@ -123,24 +123,33 @@ impl Restore<'_> {
         Ok((file, group))
     }
 
-    /// Marks the data directory, which must be empty except for an unfinished restore of the same groups.
+    /// Marks the data directory, and deletes what an unfinished restore of the same groups has left.
     fn begin(&self, fs: &dyn FileSystem) -> Result {
-        let marker = self.data.join(DataLock::RESTORING);
-        let is_repeated = fs.exists(&marker)?;
+        let path = self.data.join(DataLock::RESTORING);
+        let listed = marker::read(fs, &path)?.unwrap_or_default();
+        // A torn last line could spell the name of another group.
         let is_leftover =
-            |name: &String| is_repeated && self.groups.iter().any(|config| config.group == *name);
-        let names = fs.read_dir(self.data)?;
-        if let Some(name) = names.iter().find(|name| !HARMLESS.contains(&name.as_str()) && !is_leftover(name))
-        {
-            return Err(format!("{} is not empty: it contains {name:?}", self.data.display()).into());
+            |name: &str| listed.split_inclusive('\n').any(|line| line.strip_suffix('\n') == Some(name));
+        let is_selected = |name: &str| self.groups.iter().any(|config| config.group == name);
+        let (leftovers, others): (Vec<_>, Vec<_>) =
+            fs.read_dir(self.data)?.into_iter().partition(|name| is_leftover(name));
+        if let Some(name) = leftovers.iter().find(|name| !is_selected(name)) {
+            return Err(format!("the restore of {name} is unfinished; restore that group too").into());
         }
-        // The restore would delete a directory that it has not created.
-        if let Some(config) = self.groups.iter().find(|config| !is_repeated && names.contains(&config.group))
-        {
-            return Err(format!("{} exists", config.dir.display()).into());
+        let is_group = |name: &String| fs.exists(&self.data.join(name).join("raft")).unwrap_or(false);
+        let has_other_groups = !self.name_server && others.iter().any(is_group);
+        let is_tolerated = |name: &str| !is_selected(name) && (has_other_groups || HARMLESS.contains(&name));
+        if let Some(name) = others.iter().find(|name| !is_tolerated(name)) {
+            let hint = if has_other_groups { "; name only the lost groups with --group" } else { "" };
+            return Err(format!("{} is not empty: it contains {name:?}{hint}", self.data.display()).into());
         }
-        fs.open(&marker, OpenMode::Create)?.sync_all()?;
-        Ok(self.remove_groups(fs)?)
+        self.remove_groups(fs)?;
+        marker::write(
+            fs,
+            &path,
+            &String::from_iter(self.groups.iter().flat_map(|config| [config.group.as_str(), "\n"])),
+        )?;
+        Ok(fs.sync_dir(self.data)?)
     }
 
     fn remove_groups(&self, fs: &dyn FileSystem) -> std::result::Result<(), StoreError> {

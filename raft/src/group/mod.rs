@@ -155,6 +155,7 @@ impl RaftGroup {
             transfers: Transfers::default(),
             last_term_probe: tokio::sync::Mutex::default(),
         };
+        crate::recovery::first_start::check(&cx).await?;
         let inner = Arc::new(Inner {
             uncommitted: Uncommitted::new(cx.config.limits.uncommitted_bytes as u64),
             deps,

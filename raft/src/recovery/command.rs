@@ -12,13 +12,11 @@ use mq_protocol::feature_level::LATEST;
 use mq_runtime::random::Random;
 use mq_store::{DataLock, FileSystem, OsFileSystem, StoreError};
 
-use super::{Origin, Recovery, fence};
+use super::{Origin, PROBE_TIMEOUT, Recovery, fence};
 use crate::apply::MakeApply;
 use crate::config::GroupConfig;
 use crate::network::local::{Local, Uuid};
 use crate::network::peers::Peers;
-
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request to recover groups of one stopped node.
 pub struct ForceRecover<'a> {
@@ -79,6 +77,9 @@ impl ForceRecover<'_> {
             )
             .into());
         }
+        println!(
+            "No other member responded with its data. Make sure that they are lost, and not merely unreachable."
+        );
         println!("{}", self.consequences);
         if !self.confirmed {
             return Err("nothing was recovered; repeat with --yes to accept this loss".into());
@@ -122,7 +123,11 @@ impl Recovery {
             }
             None => "this member has stored no request: whatever was acknowledged is lost".to_owned(),
         });
-        if self.files.vote().is_some_and(|vote| vote.committed && vote.node == meta.node_id) {
+        if let Some(successor) = fence::load(&self.files)? {
+            lines.push(format!(
+                "the group was already recovered without it, as {successor}: whatever that group acknowledged is lost"
+            ));
+        } else if self.files.vote().is_some_and(|vote| vote.committed && vote.node == meta.node_id) {
             lines.push(
                 "this member was the leader: nothing is lost unless the others elected a new one".to_owned(),
             );
@@ -137,11 +142,6 @@ impl Recovery {
                 range.end()
             ));
         }
-        if let Some(successor) = fence::load(&self.files)? {
-            lines.push(format!(
-                "the group was already recovered without it, as {successor}, which will be fenced"
-            ));
-        }
         let others: Vec<_> = self
             .members
             .nodes()
@@ -154,7 +154,7 @@ impl Recovery {
         Ok(lines.join("\n  "))
     }
 
-    /// Returns the other members that respond with their data, in this group or in one that has replaced it.
+    /// Returns the other members that respond with their data, in this group or in another generation of it.
     async fn running_members(&self, peers: &Peers) -> Vec<String> {
         let meta = self.meta();
         let local =
@@ -168,7 +168,7 @@ impl Recovery {
                 Ok(response) => {
                     local.check_response(response.get_ref().header.as_ref(), *id, Uuid::Equal).is_ok()
                 }
-                Err(rejection) => fence::successor(&rejection).is_some(),
+                Err(rejection) => fence::rival(&rejection).is_some(),
             };
             is_running.then(|| node.node.clone())
         });

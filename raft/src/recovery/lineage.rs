@@ -30,6 +30,12 @@ pub fn supersedes(new: &str, old: &str) -> bool {
     (new.0, new.1) == (old.0, old.1) && new.2 > old.2
 }
 
+/// Returns whether only forced recoveries separate two groups, so that they must not both run.
+pub(super) fn are_rivals(one: &str, other: &str) -> bool {
+    let (left, right) = (parse(one), parse(other));
+    one != other && (left.0, left.1) == (right.0, right.1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -43,7 +49,8 @@ mod tests {
         let (third, restored) = (recover(&second), successor(&first, Origin::Backup, &random));
         assert!(supersedes(&second, &first) && supersedes(&third, &first) && supersedes(&third, &second));
         assert!(supersedes(&recover(&restored), &restored));
-        assert_ne!(second, sibling);
+        assert!([&first, &sibling, &third].iter().all(|uuid| are_rivals(&second, uuid)));
+        assert!(![&second, &other, &restored, &String::new()].iter().any(|uuid| are_rivals(&second, uuid)));
         for old in [&second, &third, &sibling, &other, &restored, &String::new()] {
             assert!(!supersedes(&second, old), "{old}");
         }

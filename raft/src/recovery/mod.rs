@@ -5,11 +5,14 @@
 
 pub mod command;
 pub(crate) mod fence;
+pub(crate) mod first_start;
 mod lineage;
+pub(crate) mod marker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 
 use mq_protocol::feature_level::LATEST;
 use mq_runtime::random::Random;
@@ -28,6 +31,7 @@ use crate::types::{EncodedMembers, Entry, Location, LogId, Members, Node, Payloa
 /// Terms are skipped because clients and name servers may have seen later ones than this member.
 const SKIPPED_TERMS: u64 = 1_000_000;
 const READ_BYTES: usize = 4 << 20;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Where the directory of a [`Recovery`] comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +111,12 @@ impl Recovery {
         let id = LATER_IDS + index;
         let term = files.vote().map_or(0, |vote| vote.term).max(last.term.0) + SKIPPED_TERMS;
         let uuid = lineage::successor(&fence::load(&files)?.unwrap_or(group_uuid), origin, random);
+        if origin == Origin::Survivor {
+            // A survivor of an earlier recovery knows the other hosts only from its settings.
+            let logged = members.nodes().map(|(_, node)| node.raft_address.as_str());
+            let all = logged.chain(config.members.iter().map(|member| member.raft_address.as_str()));
+            first_start::record(&files, all.filter(|address| *address != own.raft_address))?;
+        }
         let node = Node {
             node: own.node.clone(),
             raft_address: own.raft_address.clone(),
@@ -118,7 +128,7 @@ impl Recovery {
         };
         let members = Members::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]))
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        // First, so that the old members can never replicate what follows.
+        // Before the log changes, so that the old members can never replicate what follows.
         files.update_meta(|meta| {
             meta.cluster.clone_from(&config.cluster);
             meta.group_uuid.clone_from(&uuid);

@@ -85,7 +85,7 @@ fn released_backup_restores_and_damaged_ones_are_rejected() {
         restore(&cluster, node, &dir).exits(1, "not empty");
     }
     // What a crash just before the end of a restore leaves.
-    fs::write(data.join("RESTORING"), "").expect("written");
+    fs::write(data.join("RESTORING"), "broker-a\n").expect("written");
     server(&cluster, "b1", "").exits(72, "unfinished restore");
     restore(&cluster, "b1", &dir).run();
 

@@ -1,0 +1,57 @@
+//! Small text files that record the state of a recovery.
+
+use std::io::IoSlice;
+use std::path::{Path, PathBuf};
+
+use mq_store::fs::OpenMode;
+use mq_store::{FileSystem, GroupFiles, StoreError};
+
+const BYTES_MAX: usize = 64 << 10;
+
+/// Several peers may report a fence at once.
+static SAVING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
+fn dir(files: &GroupFiles) -> PathBuf {
+    files.dir().join("raft")
+}
+
+/// Replaces a group's marker atomically.
+pub(super) fn save(files: &GroupFiles, name: &str, text: &str) -> Result<(), StoreError> {
+    let (fs, path) = (files.fs(), dir(files).join(name));
+    let _lock = SAVING.lock();
+    let temporary = path.with_extension("tmp");
+    write(&**fs, &temporary, text)?;
+    fs.rename(&temporary, &path)?;
+    fs.sync_dir(&dir(files))
+}
+
+pub(super) fn load(files: &GroupFiles, name: &str) -> Result<Option<String>, StoreError> {
+    read(&**files.fs(), &dir(files).join(name))
+}
+
+pub(super) fn remove(files: &GroupFiles, name: &str) -> Result<(), StoreError> {
+    let (fs, path) = (files.fs(), dir(files).join(name));
+    if fs.exists(&path)? {
+        fs.remove_file(&path)?;
+        fs.sync_dir(&dir(files))?;
+    }
+    Ok(())
+}
+
+/// Overwrites and syncs a file, but not its directory.
+pub(crate) fn write(fs: &dyn FileSystem, path: &Path, text: &str) -> Result<(), StoreError> {
+    let file = fs.open(path, OpenMode::Create)?;
+    file.set_len(0)?;
+    file.write_at(&[IoSlice::new(text.as_bytes())], 0)?;
+    file.sync_all()
+}
+
+/// Returns the text of a file, if it exists.
+pub(crate) fn read(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreError> {
+    if !fs.exists(path)? {
+        return Ok(None);
+    }
+    let mut bytes = vec![0; BYTES_MAX];
+    let read = fs.open(path, OpenMode::Read)?.read_at(&mut bytes, 0)?;
+    Ok(Some(String::from_utf8_lossy(&bytes[..read]).into_owned()))
+}
