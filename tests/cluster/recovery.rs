@@ -110,7 +110,7 @@ fn a_lost_broker_group_is_restored_beside_the_others() {
         |options: &str| server(&cluster, "b1", &format!("restore --from {} {options}", backup.display()));
     restore("--group broker-b").run();
     // The repetition of an interrupted restore must not delete the healthy groups.
-    std::fs::write(cluster.path("b1", "data/RESTORING"), "broker-b\n").expect("written");
+    mq_tests::write(cluster.path("b1", "data/RESTORING"), "broker-b\n");
     restore("").exits(1, "--group");
     restore("--group broker-a").exits(1, "broker-b is unfinished");
     restore("--group broker-b").run();
