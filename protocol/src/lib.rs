@@ -11,6 +11,7 @@ mod consumer_group;
 pub mod convert;
 mod decode;
 mod error;
+pub mod explanation;
 pub mod feature_level;
 pub mod headers;
 mod member;

@@ -1,11 +1,8 @@
 //! `explain`: where a message stands for a consumer group, and why.
 
-use std::cmp::Reverse;
-
 use clap::Args;
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::explain_message_request::By;
-use mq_protocol::cluster::explanation::State;
 use mq_protocol::cluster::{ExplainMessageRequest, Explanation};
 use mq_protocol::v2::Code;
 use serde_json::{Value, json};
@@ -63,7 +60,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
         (more, purged) = (more || response.more, purged || response.purged);
         messages.extend(response.messages.into_iter().map(|message| (group.clone(), message)));
     }
-    let messages = merge(topic, messages);
+    let messages = mq_protocol::explanation::merge(topic, messages);
     if options.json {
         let (all, missing): (Vec<_>, _) = (messages.iter().map(as_json).collect(), survey.gaps.names());
         printable::json(
@@ -84,36 +81,6 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
             format!("topic {topic:?} has no such message, and retention has purged none from its queues")
         }
     }))
-}
-
-/// Keeps one verdict for a message of `topic` that has a retry or dead letter in another broker group: a delivery that is
-/// still to come, or else the dead letter, or else the newest copy. The console applies the same rule.
-fn merge(topic: &str, mut verdicts: Vec<(String, Explanation)>) -> Vec<(String, Explanation)> {
-    verdicts.sort_by_key(|(_, verdict)| {
-        let rank = match verdict.state() {
-            State::AcknowledgedOrSkipped | State::BeforeStart | State::FilteredOut | State::NotQueued => 0,
-            State::DeadLettered => 1,
-            _ => 2,
-        };
-        Reverse((rank, verdict.topic != topic, verdict.store_time))
-    });
-    let mut merged: Vec<(String, Explanation)> = Vec::new();
-    for (group, verdict) in verdicts {
-        let same = merged.iter_mut().find(|(other, kept)| {
-            let is_copy = *other != group && (kept.topic != topic || verdict.topic != topic);
-            is_copy && !kept.message_id.is_empty() && kept.message_id == verdict.message_id
-        });
-        let Some((_, kept)) = same else {
-            merged.push((group, verdict));
-            continue;
-        };
-        kept.store_time = kept.store_time.min(verdict.store_time);
-        if verdict.state() == State::DeadLettered {
-            kept.reason = format!("{} It is also a dead letter in {group}.", kept.reason);
-        }
-    }
-    merged.sort_by_key(|(_, verdict)| Reverse(verdict.store_time));
-    merged
 }
 
 fn as_json((group, message): &(String, Explanation)) -> Value {
