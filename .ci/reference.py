@@ -27,6 +27,7 @@ CONDITIONAL_METRICS = {
     "raftmq_contradicting_filters": ("gauge", "consumer_group group topic"),
     "raftmq_name_witness_log_bytes": ("gauge", "group"),
     "raftmq_repeats": ("counter", "group"),
+    "raftmq_consumer_skipped_messages": ("gauge", "consumer_group group reason topic"),
     "raftmq_skipped_messages": ("gauge", "consumer_group group topic"),
     "raftmq_snapshot_bytes": ("gauge", "direction group member"),
     "raftmq_snapshot_done_bytes": ("gauge", "direction group member"),

@@ -3,7 +3,8 @@
 use mq_protocol::cluster::{
     AckCommand, ChangeInvisibleCommand, CheckTransactionCommand, ClientGoneCommand, CommitOffsetCommand,
     DeliverCommand, DigestMarkCommand, EndTransactionCommand, FeatureLevelCommand, ProducerCommand,
-    RecallCommand, RetentionCommand, SettingsCommand, SubscriptionGroupCommand, TimeCommand, TopicCommand,
+    RecallCommand, RetentionCommand, SettingsCommand, SkippingCommitCommand, SubscriptionCommand,
+    SubscriptionGroupCommand, TimeCommand, TopicCommand,
 };
 use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
@@ -107,6 +108,8 @@ fn command_text(kind: u8, item: &ItemView) -> Option<String> {
         command::TOPIC => text::<TopicCommand>(item),
         command::COMMIT_OFFSET => text::<CommitOffsetCommand>(item),
         command::SUBSCRIPTION_GROUP => text::<SubscriptionGroupCommand>(item),
+        command::SUBSCRIPTION => text::<SubscriptionCommand>(item),
+        command::SKIPPING_COMMIT => text::<SkippingCommitCommand>(item),
         command::PRODUCER => text::<ProducerCommand>(item),
         command::RETENTION => text::<RetentionCommand>(item),
         command::SETTINGS => text::<SettingsCommand>(item),

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
+use mq_protocol::feature_level::SUBSCRIPTIONS;
 use mq_raft::recovery::command::ForceRecover;
 use mq_raft::{GroupConfig, MakeApply};
 use mq_store::{Backend, QueueConfig};
@@ -23,7 +24,21 @@ const CONSEQUENCES: &str = "Lost sends are never delivered, messages whose acks 
 pub fn force_recover(config: &Config, names: &[String], confirmed: bool) -> Result<(), Box<dyn Error>> {
     let (groups, make_apply) = (select_groups(config, names)?, make_apply());
     let (data, tls) = (&config.data, &config.node_tls);
-    ForceRecover { data, tls, groups, make_apply, consequences: CONSEQUENCES, confirmed }.run()
+    ForceRecover { data, tls, groups, make_apply, consequences: CONSEQUENCES, confirmed }.run()?;
+    warn_of_client_offsets("the time printed above");
+    Ok(())
+}
+
+/// Prints what to do about the consumers that the broker cannot fence. `time` describes where the recovered data ends.
+pub(crate) fn warn_of_client_offsets(time: &str) {
+    eprintln!(
+        "warning: new messages reuse the queue offsets of lost ones, so a consumer that stores its own offsets can skip them.\n\
+         - Broadcasting push consumers: while they run, use `mqadmin resetOffsetByTime -g GROUP -t TOPIC -s TIME`.\n\
+         - Broadcasting pull consumers, and applications that store offsets elsewhere: seek to TIME.\n\
+         - If `mqadmin feature-level show` reports a level below {SUBSCRIPTIONS}: restart all remoting and pull consumers \
+         before producers resume.\n\
+         TIME is {time}, or earlier."
+    );
 }
 
 /// Sends this broker's copy of the users and rules to name servers that have no users.

@@ -11,7 +11,7 @@ use mq_store::item::EncodedItem;
 use prost::Message as _;
 
 use crate::config::Config;
-use crate::recovery::{make_apply, select_groups};
+use crate::recovery::{make_apply, select_groups, warn_of_client_offsets};
 use crate::state::FAMILIES;
 use crate::state::settings::StoredSettings;
 
@@ -26,7 +26,9 @@ pub fn restore(config: &Config, from: &Path, names: &[String]) -> Result<(), Box
     let (data, groups, make_apply) = (&config.data, select_groups(config, names)?, make_apply());
     // Only the membership has addresses, and it is replaced.
     let detach: Detach<'_> = &|state, _| reset_shorter_retention(state, config);
-    Restore { from, data, groups, name_server: false, families: FAMILIES, make_apply, detach }.run()
+    Restore { from, data, groups, name_server: false, families: FAMILIES, make_apply, detach }.run()?;
+    warn_of_client_offsets("when the backup began");
+    Ok(())
 }
 
 /// A period that was set at run time overrides the file, and would delete the messages of an old backup right after the start.

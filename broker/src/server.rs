@@ -32,7 +32,7 @@ use crate::group::ready::{Readiness, RestartCheck, gateway_readiness, readiness,
 use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
-use crate::service::{AdminService, BrokerService, members};
+use crate::service::{AdminService, BrokerService, members, subscriptions};
 use crate::tls::{Tls, TlsError};
 
 const METRICS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -307,7 +307,12 @@ impl Services {
         let (store_host, clock) = (store_host(&address), Arc::clone(&deps.clock));
         let service = Arc::new(BrokerService::new(config, address, store_host, clock, tasks, tls));
         let (settings, members) = (config.retention.clone(), Arc::default());
-        let retention = Arc::new(Retention { settings, disk: config.disk.clone(), members });
+        let retention = Arc::new(Retention {
+            settings,
+            disk: config.disk.clone(),
+            members,
+            subscriptions: service.clone(),
+        });
         let (broker, random) = (Arc::clone(&service), deps.random.clone());
         let mut directories = config.data_groups().map(|group| config.data.join(&group.name));
         let has_served = directories.any(|directory| deps.fs.exists(&directory).unwrap_or(false));
@@ -330,6 +335,8 @@ impl Services {
         tasks.spawn("delayed messages", OnError::StopProcess, delay::run(Arc::clone(group), tasks.token()));
         let run = members::run(Arc::clone(&self.service), Arc::clone(group), tasks.token());
         tasks.spawn("consumer members", OnError::StopProcess, run);
+        let run = subscriptions::run(Arc::clone(&self.service), Arc::clone(group), tasks.token());
+        tasks.spawn("subscriptions", OnError::StopProcess, run);
         let clients = Arc::clone(clients);
         let seen_within = move |id: &str, within| clients.seen_within(id, within);
         let run = consume::maintenance::run(Arc::clone(group), seen_within, tasks.token());

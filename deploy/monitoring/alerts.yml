@@ -32,6 +32,24 @@ groups:
         annotations:
           summary: "Retention has deleted messages of {{ $labels.topic }} that {{ $labels.consumer_group }} had not consumed"
           runbook: docs/operations/disks.md#retention
+      - alert: RaftMQMessagesSkippedByReset
+        expr: |
+          max by (cluster, group, consumer_group, topic) (raftmq_consumer_skipped_messages{reason="reset"})
+          unless max by (cluster, group, consumer_group, topic) (raftmq_consumer_skipped_messages{reason="reset"})
+            <= max by (cluster, group, consumer_group, topic) (max_over_time(raftmq_consumer_skipped_messages{reason="reset"}[1d] offset 1h))
+        labels: {severity: warning}
+        annotations:
+          summary: "A reset or a seek has moved {{ $labels.consumer_group }} past messages of {{ $labels.topic }}"
+          runbook: docs/guides/subscriptions.md#skipped-messages
+      - alert: RaftMQMessagesSkippedAfterRestore
+        expr: |
+          max by (cluster, group, consumer_group, topic) (raftmq_consumer_skipped_messages{reason="restore"})
+          unless max by (cluster, group, consumer_group, topic) (raftmq_consumer_skipped_messages{reason="restore"})
+            <= max by (cluster, group, consumer_group, topic) (max_over_time(raftmq_consumer_skipped_messages{reason="restore"}[1d] offset 1h))
+        labels: {severity: critical}
+        annotations:
+          summary: "A consumer of {{ $labels.consumer_group }} kept its position after a restore and skipped messages of {{ $labels.topic }}"
+          runbook: docs/guides/subscriptions.md#skipped-messages
       - alert: RaftMQContradictingFilters
         expr: max by (cluster, consumer_group, topic) (raftmq_contradicting_filters) > 1
         for: 15m

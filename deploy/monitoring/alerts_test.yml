@@ -72,10 +72,14 @@ tests:
         values: 0x5 1x90
       - series: raftmq_skipped_messages{cluster="c", group="a", consumer_group="g", topic="t"}
         values: _x5 7x90
+      - series: raftmq_consumer_skipped_messages{cluster="c", group="a", consumer_group="g", topic="t", reason="reset"}
+        values: _x5 7x90
+      - series: raftmq_consumer_skipped_messages{cluster="c", group="a", consumer_group="g", topic="t", reason="restore"}
+        values: _x5 7x90
     promql_expr_test:
-      - expr: count(ALERTS{alertstate="firing", alertname=~"RaftMQDeadLetters|RaftMQMessagesSkipped"})
+      - expr: count(ALERTS{alertstate="firing", alertname=~"RaftMQDeadLetters|RaftMQMessagesSkipped.*"})
         eval_time: 8m
-        exp_samples: [{labels: "{}", value: 2}]
+        exp_samples: [{labels: "{}", value: 4}]
       - {expr: ALERTS, eval_time: 80m, exp_samples: []}
 
   - name: the disk alerts follow the configured limit

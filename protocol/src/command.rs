@@ -48,6 +48,10 @@ pub const CONSUMER_MEMBER: u8 = 25;
 pub const SEND_BACK: u8 = 26;
 /// `PullCommitCommand`: stores the offset of a remoting consumer.
 pub const PULL_COMMIT: u8 = 27;
+/// `SubscriptionCommand` of `subscription.proto`: begins or ends a consumer group's subscription to a topic.
+pub const SUBSCRIPTION: u8 = 28;
+/// `SkippingCommitCommand` of `subscription.proto`: stores an offset and counts the unread messages that it passes.
+pub const SKIPPING_COMMIT: u8 = 29;
 
 /// `DigestMarkCommand`: every member computes its digests here.
 pub const DIGEST_MARK: u8 = 30;
@@ -71,6 +75,7 @@ pub fn required_level(kind: u8, version: u16) -> Option<u32> {
         ) => Some(feature_level::BASE),
         (RESET_OFFSET | QUEUE_LOCK | CONSUMER_MEMBER..=PULL_COMMIT, 1) => Some(feature_level::REMOTING),
         (SETTINGS, 1) => Some(feature_level::RUNTIME_SETTINGS),
+        (SUBSCRIPTION | SKIPPING_COMMIT, 1) => Some(feature_level::SUBSCRIPTIONS),
         _ => None,
     }
 }
@@ -99,6 +104,8 @@ pub fn kind_name(kind: u8) -> &'static str {
         CONSUMER_MEMBER => "consumer_member",
         SEND_BACK => "send_back",
         PULL_COMMIT => "pull_commit",
+        SUBSCRIPTION => "subscription",
+        SKIPPING_COMMIT => "skipping_commit",
         DIGEST_MARK => "digest_mark",
         FEATURE_LEVEL => "feature_level",
         TIME => "time",
@@ -142,6 +149,8 @@ mod tests {
             (25, "consumer_member"),
             (26, "send_back"),
             (27, "pull_commit"),
+            (28, "subscription"),
+            (29, "skipping_commit"),
             (30, "digest_mark"),
             (31, "feature_level"),
             (32, "time"),

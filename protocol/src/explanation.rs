@@ -1,9 +1,9 @@
-//! Combines the explanations that several broker groups give for a message.
+//! Combines the explanations and skip counts of several broker groups.
 
 use std::cmp::Reverse;
 
-use crate::cluster::Explanation;
 use crate::cluster::explanation::State;
+use crate::cluster::{Explanation, SkippedMessages};
 
 /// Keeps one verdict for a message of `topic` that has a retry or dead letter in another broker group: a delivery that is
 /// still to come, or else the dead letter, or else the newest copy. Each verdict is paired with its broker group.
@@ -34,4 +34,22 @@ pub fn merge(topic: &str, mut verdicts: Vec<(String, Explanation)>) -> Vec<(Stri
     }
     merged.sort_by_key(|(_, verdict)| Reverse(verdict.store_time));
     merged
+}
+
+impl SkippedMessages {
+    /// Returns each reason's name and count.
+    #[must_use]
+    pub fn by_reason(&self) -> [(&'static str, u64); 3] {
+        [("retention", self.retention), ("reset", self.reset), ("restore", self.restore)]
+    }
+}
+
+impl std::iter::Sum for SkippedMessages {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            retention: sum.retention + part.retention,
+            reset: sum.reset + part.reset,
+            restore: sum.restore + part.restore,
+        })
+    }
 }

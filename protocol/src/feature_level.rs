@@ -33,8 +33,11 @@ pub const REDRIVE: u32 = 7;
 /// A broker group stores the settings that were changed at run time.
 pub const RUNTIME_SETTINGS: u32 = 7;
 
+/// Subscriptions are durable, skipped messages are counted by reason, and a recovery fences all cursors.
+pub const SUBSCRIPTIONS: u32 = 8;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 7;
+pub const LATEST: u32 = 8;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

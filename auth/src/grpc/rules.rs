@@ -38,6 +38,7 @@ fn listed(path: &'static str) -> Option<Rule> {
         "MessagingService" => messaging(name)?,
         "BrokerAdmin" | "PlacementAdmin" | "QueueSharing" => resources(name).or_else(|| broker(name))?,
         "MessageAdmin" => messages(name)?,
+        "SubscriptionAdmin" => subscriptions(name)?,
         "MemberAdmin" => members(name)?,
         "ClientAdmin" if name == "ListAllClients" => fixed(R::cluster(A::GET)),
         "SettingsAdmin" => change_settings(),
@@ -276,6 +277,16 @@ fn messages(method: &str) -> Option<(Class, Needs)> {
         "ExplainMessage" => inspect!(Plain, c::ExplainMessageRequest, |r| {
             R::USER.group(&r.namespace, &r.consumer_group, A::READ).topic(&r.namespace, &r.topic, A::READ)
         }),
+        _ => return None,
+    })
+}
+
+fn subscriptions(method: &str) -> Option<(Class, Needs)> {
+    Some(match method {
+        "EndSubscription" => inspect!(Change, c::EndSubscriptionRequest, |r| {
+            R::USER.group(&r.namespace, &r.consumer_group, A::UPDATE).topic(&r.namespace, &r.topic, A::UPDATE)
+        }),
+        "ExchangeSubscriptions" => fixed(R::NODE),
         _ => return None,
     })
 }

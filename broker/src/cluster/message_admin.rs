@@ -1,6 +1,7 @@
-//! Sends the requests of the `MessageAdmin` service to the leader of their broker group.
+//! Sends the requests of the `MessageAdmin` and `SubscriptionAdmin` services to the leader of their broker group.
 
 use mq_protocol::cluster::message_admin_client::MessageAdminClient;
+use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
 use mq_protocol::cluster::{self, AdminResult};
 
 use super::admin::{AdminResponse, check};
@@ -8,7 +9,7 @@ use super::forward::{MESSAGE_BYTES_MAX, Operation, Peer};
 use crate::model::{BrokerError, Result};
 
 macro_rules! operations {
-    ($($method:ident($request:ident) -> $response:ident;)+) => {$(
+    ($client:ident: $($method:ident($request:ident) -> $response:ident;)+) => {$(
         impl AdminResponse for cluster::$response {
             fn result(&mut self) -> &mut AdminResult {
                 self.result.get_or_insert_default()
@@ -22,7 +23,7 @@ macro_rules! operations {
 
             async fn send(&self, peer: Peer) -> tonic::Result<Result<Self::Response>> {
                 let mut client =
-                    MessageAdminClient::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                    $client::new(peer.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 match client.$method(peer.request(self.clone())).await {
                     Err(status) if status.code() == tonic::Code::Unimplemented => {
                         let detail = format!("the leader {} runs an older release; upgrade it", peer.address);
@@ -36,9 +37,16 @@ macro_rules! operations {
 }
 
 operations! {
+    MessageAdminClient:
     get_consumer_progress(GetConsumerProgressRequest) -> GetConsumerProgressResponse;
     read_topic(ReadTopicRequest) -> ReadTopicResponse;
     list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse;
     redrive_dead_letters(RedriveDeadLettersRequest) -> RedriveDeadLettersResponse;
     explain_message(ExplainMessageRequest) -> ExplainMessageResponse;
+}
+
+operations! {
+    SubscriptionAdminClient:
+    end_subscription(EndSubscriptionRequest) -> EndSubscriptionResponse;
+    exchange_subscriptions(ExchangeSubscriptionsRequest) -> ExchangeSubscriptionsResponse;
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use mq_protocol::cluster::broker_admin_server::BrokerAdmin;
 use mq_protocol::cluster::message_admin_server::MessageAdmin;
 use mq_protocol::cluster::placement_admin_server::PlacementAdmin;
+use mq_protocol::cluster::subscription_admin_server::SubscriptionAdmin;
 use mq_protocol::cluster::{self, CheckTransactionRequest, CheckTransactionResponse};
 use mq_protocol::headers::MEMBER;
 use mq_protocol::v2::TelemetryCommand;
@@ -107,9 +108,9 @@ impl PlacementAdmin for AdminFrontend {
 }
 
 macro_rules! message_rpcs {
-    ($($method:ident($request:ident) -> $response:ident;)+) => {
+    ($service:ident: $($method:ident($request:ident) -> $response:ident;)+) => {
         #[tonic::async_trait]
-        impl MessageAdmin for AdminFrontend {
+        impl $service for AdminFrontend {
             $(async fn $method(&self, request: Request<cluster::$request>) -> tonic::Result<Response<cluster::$response>> {
                 let result = async { self.0.$method(&context::parse(&request)?, request.get_ref()).await };
                 result.await.map(Response::new).or_else(in_body)
@@ -119,6 +120,13 @@ macro_rules! message_rpcs {
 }
 
 message_rpcs! {
+    SubscriptionAdmin:
+    end_subscription(EndSubscriptionRequest) -> EndSubscriptionResponse;
+    exchange_subscriptions(ExchangeSubscriptionsRequest) -> ExchangeSubscriptionsResponse;
+}
+
+message_rpcs! {
+    MessageAdmin:
     get_consumer_progress(GetConsumerProgressRequest) -> GetConsumerProgressResponse;
     read_topic(ReadTopicRequest) -> ReadTopicResponse;
     list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse;

@@ -23,6 +23,7 @@ use mq_protocol::cluster::message_admin_server::MessageAdminServer;
 use mq_protocol::cluster::placement_admin_server::PlacementAdminServer;
 use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::cluster::settings_admin_server::SettingsAdminServer;
+use mq_protocol::cluster::subscription_admin_server::SubscriptionAdminServer;
 use mq_protocol::forward::forwarding_server::{self, ForwardingServer};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use tokio_util::sync::CancellationToken;
@@ -66,6 +67,7 @@ pub(crate) fn routes(
         .add_service(limited!(ClientAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
+        .add_service(limited!(SubscriptionAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(MessageAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(SettingsAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(sharing.clone())

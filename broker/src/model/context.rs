@@ -44,6 +44,13 @@ pub struct ClientInfo {
     pub connection: Connection,
 }
 
+impl ClientInfo {
+    /// Returns whether this is RaftMQ's Rust client.
+    pub(crate) fn is_native(&self) -> bool {
+        self.version.starts_with("raftmq-")
+    }
+}
+
 /// Whether a request may be forwarded to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Forwarding {

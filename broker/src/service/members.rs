@@ -8,6 +8,8 @@ mod upkeep;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use mq_protocol::cluster::consumer_registration::Start;
 use mq_protocol::cluster::{ConsumerRegistration, TopicCommand, item_result, topic_command};
 use mq_protocol::names::{self, RETRY_PREFIX};
 use mq_protocol::topic_type::takes_fifo;
@@ -15,12 +17,13 @@ use mq_store::Term;
 
 pub(crate) use self::assignment::Strategy;
 pub(crate) use self::upkeep::run;
-use super::BrokerService;
+use super::subscriptions::{CONCURRENT_SUBSCRIPTIONS, Coverage};
+use super::{BrokerService, validate};
 use crate::group::BrokerGroup;
 use crate::group::members::LockRequest;
 use crate::group::members::contacts::MemberId;
-use crate::model::{BrokerError, Result, resource};
-use crate::state::SubscriptionGroup;
+use crate::model::{BrokerError, Resource, Result, resource};
+use crate::state::{SubscriptionGroup, Topic};
 
 impl BrokerService {
     /// Records a consumer's heartbeat for one group, creating the group and its retry topic if necessary.
@@ -45,7 +48,33 @@ impl BrokerService {
             false => Ok(()),
         };
         broker.register_member(&group, &member.client_id, registration, term, deadline).await?;
+        if !registration.broadcasting {
+            self.subscribe_member(broker, &resource("", &group.name), registration, term, deadline).await?;
+        }
         retry_topic
+    }
+
+    /// Records a member's subscriptions to the topics of this broker group.
+    async fn subscribe_member(
+        &self,
+        broker: &BrokerGroup,
+        group: &Resource,
+        registration: &ConsumerRegistration,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<()> {
+        let coverage = if registration.start() == Start::FirstOffset {
+            Coverage::Oldest
+        } else {
+            Coverage::FirstRequest
+        };
+        let names = registration.subscriptions.iter().map(|subscription| resource("", &subscription.topic));
+        let allowed = names.filter(|topic| validate::subscription(group, topic).is_ok());
+        let topics: Vec<_> = allowed.filter_map(|topic| broker.topic("", &topic.name)).collect();
+        let subscribe = |topic: Arc<Topic>| async move {
+            self.subscribe(broker, (group, &topic), coverage, term, deadline).await
+        };
+        stream::iter(topics).map(subscribe).buffer_unordered(CONCURRENT_SUBSCRIPTIONS).try_collect().await
     }
 
     /// Returns the consumer group of a client that is about to consume `topics`.

@@ -20,6 +20,7 @@ mod routing;
 mod send;
 pub(crate) mod sessions;
 mod settle;
+pub(crate) mod subscriptions;
 mod transaction;
 mod transaction_check;
 pub(crate) mod validate;
@@ -75,6 +76,7 @@ pub struct BrokerService {
     long_polls: Semaphore,
     directories: transaction_check::Directories,
     sources: pop::SourceTable,
+    subscribing: subscriptions::Subscribing,
 }
 
 /// The broker groups of this process and the way to all others.
@@ -133,6 +135,7 @@ impl BrokerService {
             directories: Default::default(),
             long_polls: Semaphore::new(config.limits.waiting_receives_max as usize),
             sources: pop::SourceTable::default(),
+            subscribing: subscriptions::Subscribing::default(),
         }
     }
 

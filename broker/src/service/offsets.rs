@@ -19,7 +19,7 @@ impl BrokerService {
             validate::subscription(group, &queue.topic)?;
             let target = self.cluster.topic_target(cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let result = self.cluster.on_leader(cx, &target, &request, |broker, term| async move {
-                self.require_subscription(cx, broker, group, &queue.topic, term).await?;
+                self.subscribe_consumer(cx, broker, group, &queue.topic, term).await?;
                 let names = subscription(group, &queue.topic);
                 Ok(broker
                     .open()?

@@ -14,6 +14,7 @@ pub(super) use self::any_group::SourceTable;
 use super::clients::{Client, TopicUse};
 use super::routing::lookup;
 use super::settle::subscription;
+use super::subscriptions::Coverage;
 use super::{BrokerService, serve, validate};
 use crate::cluster::operations::Watch;
 use crate::group::BrokerGroup;
@@ -174,7 +175,7 @@ impl BrokerService {
         let result = self.cluster.on_leader(&poll.cx, &target, &watch, |broker, term| async move {
             // The topic was here when the watch began. It must not be created again after a deletion.
             broker.require_topic(lookup(&request.topic, false, term, self.commit_by(&poll.cx))).await?;
-            self.require_subscription(&poll.cx, broker, &request.group, &request.topic, term).await?;
+            self.subscribe_consumer(&poll.cx, broker, &request.group, &request.topic, term).await?;
             let consumer = &broker.open()?.consumer;
             let _admission = consumer.admit(subscription(&request.group, &request.topic), Mode::Pop)?;
             Ok(consumer.watch(poll.to_receive(request, None)).await?)
@@ -208,7 +209,9 @@ impl BrokerService {
                     poll_until: poll.until,
                     deadline: poll.cx.respond_by(),
                 };
-                Ok(broker.open()?.consumer.pull(pull).await?)
+                // RaftMQ's own pull consumer follows resets.
+                let independent = (!cx.client.is_native()).then_some(cx.client.id.as_str());
+                Ok(broker.open()?.consumer.pull_as(pull, independent).await?)
             });
             let empty = PullResponse { messages: Vec::new(), next_offset: *offset, out_of_range: false };
             self.tasks.token().run_until_cancelled(result).await.unwrap_or(Ok(empty))
@@ -225,13 +228,27 @@ impl BrokerService {
     ) -> Result<Vec<Delivery>> {
         let (PopRequest { group, topic, .. }, cx) = (request, &poll.cx);
         self.clients.touch(&cx.client.id);
-        let known = self.require_subscription(cx, broker, group, topic, term).await?;
+        let known = self.subscribe_consumer(cx, broker, group, topic, term).await?;
         let receive = poll.to_receive(request, self.invisible(request)?);
         let consumer = &broker.open()?.consumer;
         let _admission = consumer.admit(subscription(group, topic), Mode::Pop)?;
         let deliveries = consumer.receive(receive).await?;
         self.metrics.delivered(&broker.name, &known, &group.name, &deliveries);
         Ok(deliveries)
+    }
+
+    /// Like [`Self::require_subscription`], and records the subscription.
+    pub(super) async fn subscribe_consumer(
+        &self,
+        cx: &RequestContext,
+        broker: &BrokerGroup,
+        group: &Resource,
+        topic: &Resource,
+        term: Term,
+    ) -> Result<Arc<Topic>> {
+        let topic = self.require_subscription(cx, broker, group, topic, term).await?;
+        self.subscribe(broker, (group, &topic), Coverage::Oldest, term, self.commit_by(cx)).await?;
+        Ok(topic)
     }
 
     /// Checks that the topic and the consumer group exist, creating them if the settings allow it.

@@ -12,6 +12,7 @@ use mq_store::Term;
 
 use super::routing::lookup;
 use super::settle::subscription;
+use super::subscriptions::Coverage;
 use super::{BrokerService, validate};
 use crate::group::consume::{ConsumeService, Filter, Mode, QueueName, QueueRead, ResetTo};
 use crate::group::{BrokerGroup, OpenState};
@@ -53,6 +54,34 @@ impl GroupQueue {
         consumer.progress_key(subscription(&self.group, &self.topic), self.queue)
     }
 
+    /// Sets the cursor and redirects the group's consumers to it.
+    async fn fence(
+        &self,
+        consumer: &ConsumeService,
+        offset: u64,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        let names = subscription(&self.group, &self.topic);
+        consumer.reset(names, Some(self.queue), ResetTo::Offset(offset), deadline).await.map(drop)
+    }
+
+    /// Fences a group without a cursor if a consumer at `offset` would miss messages.
+    pub(super) async fn correct_start(
+        &self,
+        consumer: &ConsumeService,
+        offset: u64,
+        is_push: bool,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        match consumer
+            .corrected_start((&self.group.name, self.key(consumer)?), offset, is_push, deadline)
+            .await?
+        {
+            Some(start) => self.fence(consumer, start, deadline).await,
+            None => Ok(()),
+        }
+    }
+
     /// Returns the member that speaks for a client: the client itself if it subscribes to the topic.
     pub(super) fn subscriber(&self, view: &StateView, client_id: &str) -> Option<Arc<Member>> {
         view.subscriber(&*view.group(&self.group.namespace, &self.group.name)?, client_id, &self.topic.name)
@@ -71,6 +100,8 @@ pub(crate) struct RemotingPull {
     /// Without an expression, the subscription of the heartbeat applies.
     pub expression: Option<String>,
     pub sql: bool,
+    /// It comes from a lite pull consumer.
+    pub lite: bool,
     /// The version of the client's subscription, or 0 if it has none.
     pub version: i64,
     pub poll_until: Instant,
@@ -123,10 +154,12 @@ struct Attempt<'a> {
     key: Option<ProgressKey>,
     /// A push consumer reads a queue in order, starting at its committed offset.
     is_push: bool,
+    /// A clustering member of the group speaks for the client.
+    is_member: bool,
 }
 
 impl BrokerService {
-    /// Serves a pull on a follower. Returns `None` if it needs the leader.
+    /// Serves the pull of a tool or a broadcasting consumer on a follower. Returns `None` if it needs the leader.
     pub(crate) async fn pull_on_follower(
         &self,
         cx: &RequestContext,
@@ -139,14 +172,13 @@ impl BrokerService {
         }
         pull.source.validate().ok()?;
         broker.require_remoting().ok()?;
-        // The subscription or a reset may not have been applied here yet.
+        // The leader must know what a group with offsets has read.
+        let without_cursor =
+            || Attempt::new(pull, cx, broker.open().ok()?).ok().filter(|attempt| attempt.key.is_none());
+        without_cursor()?;
+        // The subscription may not have been applied here yet.
         broker.read_barrier(Instant::now() + FOLLOWER_BARRIER_TIMEOUT).await.ok()?;
-        let attempt = Attempt::new(pull, cx, broker.open().ok()?).ok()?;
-        let needs_leader = attempt.key.is_some_and(|key| match attempt.open.consumer.cursor(key) {
-            Some(cursor) => cursor.fenced || cursor.popped,
-            None => attempt.first_commit(key).is_some(),
-        });
-        if needs_leader { None } else { self.read_messages(broker, &attempt, false).await.ok() }
+        self.read_messages(broker, &without_cursor()?, false).await.ok()
     }
 
     /// Serves a pull on the leader, and collects its commit.
@@ -189,18 +221,28 @@ impl BrokerService {
         let Some(key) = attempt.key else { return self.read_messages(broker, &attempt, true).await };
         let consumer = &open.consumer;
         let _admission = consumer.admit(subscription(group, topic), Mode::Pull)?;
+        if attempt.is_clustering(key) {
+            self.subscribe(broker, (group, &known), Coverage::FirstRequest, term, deadline).await?;
+            source.correct_start(consumer, pull.offset, attempt.is_push, deadline).await?;
+            if let Some(offset) = attempt.first_commit(key, deadline).await? {
+                consumer.commit_pulled(key, offset, false, term, deadline).await?;
+            }
+        }
         if let Some(next_offset) = consumer.pass_fence(key, pull.offset, term, deadline).await? {
             let range = open.view.queue_range(key.queue);
             return Ok(Pulled { status: PullStatus::Moved, messages: Vec::new(), next_offset, range });
         }
-        if let Some(offset) = attempt.first_commit(key).filter(|_| consumer.cursor(key).is_none()) {
-            consumer.commit_pulled(key, offset, false, term, deadline).await?;
-        }
+        let independent = cx.client.address.filter(|_| !attempt.is_member).map(|address| address.to_string());
+        consumer.record_pull(key, pull.offset..pull.offset, independent.as_deref());
         // A commit beyond the pull's own offset dates from before a reset.
         if let Some(offset) = pull.commit.filter(|commit| *commit <= pull.offset) {
             consumer.collect_commit(key, offset);
         }
-        self.read_messages(broker, &attempt, true).await
+        let pulled = self.read_messages(broker, &attempt, true).await?;
+        if pulled.status == PullStatus::Read && pulled.next_offset > pull.offset {
+            consumer.record_pull(key, pull.offset..pulled.next_offset, independent.as_deref());
+        }
+        Ok(pulled)
     }
 
     fn poll_time_max(&self) -> Duration {
@@ -294,13 +336,14 @@ impl<'a> Attempt<'a> {
     fn new(pull: &'a RemotingPull, cx: &'a RequestContext, open: &'a OpenState) -> Result<Self> {
         let (source, view) = (&pull.source, &open.view);
         check_readable(view, source)?;
-        let mut attempt = Self { pull, cx, open, key: None, is_push: false };
+        let mut attempt = Self { pull, cx, open, key: None, is_push: false, is_member: false };
         let Some(group) = view.group(&source.group.namespace, &source.group.name) else { return Ok(attempt) };
         // A pull consumer need not subscribe to the topic.
         let member = view.member(&group, &cx.client.id).or_else(|| attempt.subscriber());
         let registration = member.as_ref().map(|member| &member.registration);
         if !registration.is_some_and(|registration| registration.broadcasting) {
             attempt.key = Some(source.key(&open.consumer)?);
+            attempt.is_member = registration.is_some();
             attempt.is_push = registration.is_some_and(|registration| registration.style() == Style::Push);
         } else if !group.broadcast_enabled {
             let text = format!("broadcast consumption is disabled for consumer group {:?}", group.name);
@@ -342,18 +385,15 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Returns where a pull outside the queue continues. `nearest` is the nearest valid offset.
-    async fn correct_offset(&self, nearest: u64, min: u64) -> Result<u64, BrokerError> {
-        let (GroupQueue { group, topic, queue }, consumer) = (&self.pull.source, &self.open.consumer);
-        let Some(key) = self.key.filter(|_| self.is_push && self.pull.offset > nearest) else {
-            return Ok(nearest);
+    /// Returns where a pull outside the queue continues. A consumer without a cursor continues at `suggested`.
+    async fn correct_offset(&self, suggested: u64, min: u64) -> Result<u64, BrokerError> {
+        let Some(key) = self.key.filter(|_| self.is_member && self.pull.offset > suggested) else {
+            return Ok(suggested);
         };
-        // A push consumer is past the end only if the topic was recreated. It has seen none of the new messages, and
-        // commits its old offset for another 10 s, so this needs a fence and therefore the leader.
-        let restart = consumer.cursor(key).map_or(min, |cursor| cursor.offset);
-        consumer
-            .reset(subscription(group, topic), Some(*queue), ResetTo::Offset(restart), self.cx.respond_by())
-            .await?;
+        // A member is past the end only if the topic was recreated or the broker group recovered. It has seen none of the new
+        // messages, and commits its old offset for a while, so this needs a fence.
+        let restart = self.open.consumer.cursor(key).map_or(min, |cursor| cursor.offset);
+        self.pull.source.fence(&self.open.consumer, restart, self.cx.respond_by()).await?;
         Ok(restart)
     }
 
@@ -368,12 +408,25 @@ impl<'a> Attempt<'a> {
             .all(|found| found.expression == expression)
     }
 
-    /// Returns the offset to store for a group that has none, if the pull shows where the group starts. Retention and a
-    /// restarted consumer then know of it even if it never finishes its first message.
-    fn first_commit(&self, key: ProgressKey) -> Option<u64> {
-        let (RemotingPull { offset, commit, .. }, (min, end)) =
-            (self.pull, self.open.view.queue_range(key.queue));
-        let starts_here = *offset == min || self.is_push && (min..=end).contains(offset);
-        starts_here.then(|| commit.unwrap_or(*offset).min(*offset))
+    /// Returns whether the pull shows that the group keeps its offsets in the broker. Before its first heartbeat, a broadcasting
+    /// consumer differs only in that it neither commits nor asks for its offset.
+    fn is_clustering(&self, key: ProgressKey) -> bool {
+        let RemotingPull { source, commit, expression, lite, .. } = self.pull;
+        self.is_member
+            || commit.is_some()
+            || expression.is_some() && !lite
+            || self.open.consumer.offset_query(&source.group.name, key.queue).is_some()
+    }
+
+    /// Returns the offset to store for a group that has none, if the pull shows where the group starts. A restarted consumer
+    /// then continues there even if it never finishes its first message.
+    async fn first_commit(&self, key: ProgressKey, deadline: Instant) -> Result<Option<u64>, BrokerError> {
+        let (RemotingPull { offset, commit, .. }, OpenState { view, consumer }) = (self.pull, self.open);
+        if consumer.cursor(key).is_some() {
+            return Ok(None);
+        }
+        let (min, end) = view.queue_range(key.queue);
+        let last = if self.is_push { end } else { consumer.start(key, deadline).await? };
+        Ok((min..=last).contains(offset).then(|| commit.unwrap_or(*offset).min(*offset)))
     }
 }

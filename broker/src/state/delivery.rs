@@ -19,21 +19,27 @@ mod progress;
 mod pull;
 #[cfg(feature = "seeded-bugs")]
 mod seeded_bugs;
+mod skips;
+pub(crate) mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use mq_protocol::cluster::{AckPosition, ChangeInvisibleCommand, item_result::Code};
-use mq_protocol::feature_level::INDEPENDENT_DELIVERIES;
-use mq_store::{QueueId, State, WriteBatch};
+use mq_protocol::feature_level::{INDEPENDENT_DELIVERIES, SUBSCRIPTIONS};
+use mq_store::{State, WriteBatch};
 
 pub(crate) use self::in_flight::InFlight;
 pub(super) use self::message_groups::decode_waiting;
 pub(crate) use self::message_groups::{MessageGroups, NO_MESSAGE_GROUP, message_group_hash};
-pub(crate) use self::progress::Progress;
+pub(crate) use self::progress::{Moved, Progress};
+pub(crate) use self::pull::Recovery;
+pub(crate) use self::skips::SkipReason;
+use self::skips::Skips;
+use self::subscriptions::Subscriptions;
 use super::dead_letters::{DeadLetter, DeadLetterReason};
-use super::keys::{CURSORS, GroupRef, IN_FLIGHT, KeyReader, ProgressKey};
+use super::keys::{CURSORS, GroupRef, IN_FLIGHT, KeyReader, ProgressKey, SubscriptionKey};
 use super::types::{LogTime, MachineError, load_family};
 
 pub use crate::model::MAX_IN_FLIGHT_PER_QUEUE;
@@ -62,11 +68,21 @@ pub(crate) struct Deliveries {
     total_waiting: u64,
     /// The current frame has reached [`INDEPENDENT_DELIVERIES`].
     independent: bool,
+    /// The current frame has reached [`SUBSCRIPTIONS`].
+    records_subscriptions: bool,
+    subscriptions: Subscriptions,
+    skips: Skips,
+    recovery: Option<Recovery>,
 }
 
 impl Deliveries {
     pub(crate) fn load(state: &dyn State) -> Result<Self, MachineError> {
-        let mut loaded = Self::default();
+        let mut loaded = Self {
+            subscriptions: Subscriptions::load(state)?,
+            skips: Skips::load(state)?,
+            recovery: Recovery::load(state)?,
+            ..Self::default()
+        };
         load_family(state, CURSORS, |key, value| {
             loaded.queues.insert(ProgressKey::decode(&mut KeyReader(key))?, Progress::decode_cursor(value)?);
             Some(())
@@ -95,6 +111,7 @@ impl Deliveries {
     /// Selects the rules for the frames that follow.
     pub(crate) fn set_feature_level(&mut self, level: u32) {
         self.independent = level >= INDEPENDENT_DELIVERIES;
+        self.records_subscriptions = level >= SUBSCRIPTIONS;
     }
 
     /// Returns whether `deliver` commands may name message groups.
@@ -125,11 +142,6 @@ impl Deliveries {
     /// Returns whether the client has auto-renewed deliveries.
     pub(crate) fn has_auto_renewed(&self, client: &str) -> bool {
         self.renewed.contains_key(client)
-    }
-
-    /// Returns the cursor of every group and queue, with the number of unsettled messages below it.
-    pub(crate) fn cursors(&self) -> Vec<(ProgressKey, u64, u64)> {
-        self.queues.iter().map(|(key, progress)| (*key, progress.cursor, progress.unsettled())).collect()
     }
 
     /// Returns every group and queue that has progress.
@@ -358,15 +370,6 @@ impl Deliveries {
         topics
     }
 
-    /// Returns the settled offsets of all topics.
-    pub(crate) fn settled(&self) -> Settled {
-        let mut settled = Settled::default();
-        for (key, progress) in &self.queues {
-            settled.add(key, progress.first_unsettled());
-        }
-        settled
-    }
-
     /// Changes a cursor or its fence, in memory and in the store.
     fn update_cursor(
         &mut self,
@@ -381,7 +384,8 @@ impl Deliveries {
 
     /// Moves the cursor to `offset`, lifts its fence and drops the queue's in-flight and waiting messages.
     pub(crate) fn set_cursor(&mut self, key: ProgressKey, offset: u64, batch: &mut WriteBatch) {
-        self.update_cursor(key, batch, |progress| (progress.cursor, progress.fenced) = (offset, false));
+        self.update_cursor(key, batch, |progress| progress.confirm(offset));
+        self.skips.trim(key, 0..offset, batch);
         self.settle_below(key, u64::MAX, batch);
     }
 
@@ -409,51 +413,9 @@ impl Deliveries {
         }
     }
 
-    /// Advances all groups to the raised minimum offsets, given as (old, new), and returns how many messages
-    /// each lost. A queue in which a `starts_at_latest` group has no progress is not counted, because the
-    /// group's start there is not fixed yet.
-    pub(crate) fn raise(
-        &mut self,
-        minimums: &BTreeMap<QueueId, (u64, u64)>,
-        starts_at_latest: impl Fn(GroupRef) -> bool,
-        batch: &mut WriteBatch,
-    ) -> BTreeMap<(GroupRef, u32, u32), u64> {
-        let topic_of = |queue: &QueueId| (queue.topic_id, queue.incarnation);
-        let topics: BTreeSet<_> = minimums.keys().map(topic_of).collect();
-        let consumers: BTreeSet<_> = (self.queues.keys())
-            .filter(|key| topics.contains(&topic_of(&key.queue)))
-            .map(|key| (key.group, topic_of(&key.queue)))
-            .collect();
-        let mut skipped = BTreeMap::new();
-        for (group, (topic_id, incarnation)) in consumers {
-            let queues =
-                QueueId::new(topic_id, incarnation, 0)..=QueueId::new(topic_id, incarnation, u32::MAX);
-            let from_latest = starts_at_latest(group);
-            for (&queue, &(before, min)) in minimums.range(queues) {
-                if from_latest && !self.queues.contains_key(&ProgressKey { group, queue }) {
-                    continue;
-                }
-                let count = self.raise_one(ProgressKey { group, queue }, before..min, batch);
-                if count > 0 {
-                    *skipped.entry((group, topic_id, incarnation)).or_insert(0) += count;
-                }
-            }
-        }
-        skipped
-    }
-
-    fn raise_one(&mut self, key: ProgressKey, purged: std::ops::Range<u64>, batch: &mut WriteBatch) -> u64 {
-        let min = purged.end;
-        let cursor = self.queues.entry(key).or_default().cursor;
-        if cursor < min {
-            self.update_cursor(key, batch, |progress| progress.cursor = min);
-        }
-        self.settle_below(key, min, batch) + min.saturating_sub(cursor.max(purged.start))
-    }
-
     /// Drops all progress in a topic.
     pub(crate) fn remove_topic(&mut self, topic_id: u32, batch: &mut WriteBatch) {
-        self.remove_where(|key| key.queue.topic_id == topic_id, batch);
+        self.remove_where(|key| key.topic_id == topic_id, batch);
     }
 
     /// Drops all progress of a group.
@@ -461,8 +423,11 @@ impl Deliveries {
         self.remove_where(|key| key.group == group, batch);
     }
 
-    fn remove_where(&mut self, dropped: impl Fn(&ProgressKey) -> bool, batch: &mut WriteBatch) {
-        let keys: Vec<ProgressKey> = self.queues.keys().filter(|key| dropped(key)).copied().collect();
+    fn remove_where(&mut self, dropped: impl Fn(SubscriptionKey) -> bool, batch: &mut WriteBatch) {
+        self.subscriptions.forget(&dropped, batch);
+        self.skips.forget(&dropped, batch);
+        let keys: Vec<ProgressKey> =
+            self.queues.keys().filter(|key| dropped(key.subscription())).copied().collect();
         for key in keys {
             self.settle_below(key, u64::MAX, batch);
             self.queues.remove(&key);
@@ -476,39 +441,6 @@ fn in_flight_capacity(held: u64, postponed: u64, free: u64) -> u64 {
     let guaranteed = MAX_IN_FLIGHT_PER_QUEUE.saturating_sub(held).min(free);
     let exempting = MAX_IN_FLIGHT_PER_QUEUE.saturating_sub(held - postponed);
     guaranteed.max(exempting.min(free.saturating_sub(held) / 2))
-}
-
-/// Per topic incarnation, the queue offsets below which all messages are settled.
-#[derive(Debug, Default)]
-pub(crate) struct Settled(BTreeMap<(u32, u32), SettledTopic>);
-
-#[derive(Debug, Default)]
-struct SettledTopic {
-    /// Number of groups that consume the topic.
-    groups: usize,
-    last: Option<GroupRef>,
-    /// Per queue: the number of groups with progress in it, and their lowest offset.
-    queues: BTreeMap<u32, (usize, u64)>,
-}
-
-impl Settled {
-    /// Records that a group has settled a queue up to `below`. Keys must arrive sorted by group.
-    fn add(&mut self, key: &ProgressKey, below: u64) {
-        let topic = self.0.entry((key.queue.topic_id, key.queue.incarnation)).or_default();
-        if topic.last.replace(key.group) != Some(key.group) {
-            topic.groups += 1;
-        }
-        let (groups, lowest) = topic.queues.entry(key.queue.queue).or_insert((0, u64::MAX));
-        (*groups, *lowest) = (*groups + 1, below.min(*lowest));
-    }
-
-    /// Returns the offset below which all of the topic's groups have settled the queue; 0 if the topic has no
-    /// group or one of them has no progress in this queue.
-    pub(crate) fn below(&self, (topic_id, incarnation): (u32, u32), queue: u32) -> u64 {
-        let Some(topic) = self.0.get(&(topic_id, incarnation)) else { return 0 };
-        let all = topic.queues.get(&queue).filter(|(groups, _)| *groups == topic.groups);
-        all.map_or(0, |(_, lowest)| *lowest)
-    }
 }
 
 #[cfg(test)]

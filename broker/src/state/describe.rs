@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mq_protocol::cluster::SubscriptionCommand;
 use mq_store::dump::{Line, hex};
 use prost::Message;
 
@@ -10,7 +11,8 @@ use super::groups::GroupRecord;
 use super::keys::{
     CHECKS, CURSORS, DEDUP, DELAYED, EXPIRED, EXPIRED_TIMES, GROUPS, HALVES, IN_FLIGHT, LOCK_PREFIX,
     MEMBER_PREFIX, META, OUTCOME_TIMES, OUTCOMES, PINS, PRODUCER_RESULTS, PRODUCERS, QUEUE_RANGES, QUEUES,
-    REDRIVEN_PREFIX, RELOCATIONS, SEGMENTS, SKIPPED, TIMERS, TOPICS, UNPLACED,
+    REDRIVEN_PREFIX, RELOCATIONS, SEGMENTS, SKIP_COUNT_PREFIX, SKIP_RANGE_PREFIX, SKIPPED,
+    SUBSCRIPTION_PREFIX, TIMERS, TOPICS, UNPLACED,
 };
 use super::members::Member;
 use super::settings::SETTING_PREFIX;
@@ -38,7 +40,9 @@ fn layout(family: usize) -> Layout {
             vec![("next", 8), ("digest", 4), ("segment_first", 8), ("segment_digest", 4), ("min", 8)],
             Vec::new(),
         ),
-        CURSORS => (progress(), vec![("next", 8), ("reset_index", 8), ("fenced", 1)], Vec::new()),
+        CURSORS => {
+            (progress(), vec![("next", 8), ("reset_index", 8), ("fenced", 1), ("by_recovery", 1)], Vec::new())
+        }
         IN_FLIGHT => (
             [&progress()[..], &[("position", 8)]].concat(),
             vec![
@@ -148,6 +152,17 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
         let line =
             add(line.with("name", "redriven".to_owned()), &mut key, &[&QUEUE[..], &[("first", 8)]].concat());
         return add(line, &mut &*value, &[("next", 8)]);
+    }
+    if let Some(record) = in_meta(SUBSCRIPTION_PREFIX).and_then(|_| SubscriptionCommand::decode(value).ok()) {
+        return line.with("name", "subscription".to_owned()).with("record", format!("{record:?}"));
+    }
+    if let Some(mut key) = in_meta(SKIP_COUNT_PREFIX) {
+        let line = add(line.with("name", "skip_count".to_owned()), &mut key, &layout(SKIPPED).0);
+        return add(line, &mut &*value, &[("reset", 8), ("restore", 8)]);
+    }
+    if let Some(mut key) = in_meta(SKIP_RANGE_PREFIX) {
+        let line = add(line.with("name", "skip_range".to_owned()), &mut key, &layout(IN_FLIGHT).0);
+        return add(line, &mut &*value, &[("next", 8), ("by_restore", 1)]);
     }
     if let Some(key) = in_meta(SETTING_PREFIX) {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();

@@ -22,6 +22,11 @@
 //!                   "member/", group, incarnation, client id  log index u64, store time u64, ConsumerRegistration
 //!                   "lock/", cursor key                       see `locks`
 //!                   "redriven/", queue key, offset u64        see `redrive`
+//!                   "subscription/", subscription key         SubscriptionCommand
+//!                   "group_deleted/", namespace%name          store time u64
+//!                   "skip_count/", subscription key           by reset u64, by restore u64
+//!                   "skip_range/", cursor key, offset u64     end u64, by restore u8
+//!                   "recovery"                                term u64, physical offset u64
 //!
 //! schedules (see `schedule`), by id and by time:
 //! delayed, timers            delayed messages and send-backs, by due time; see `pointers`, `send_back`
@@ -29,6 +34,7 @@
 //! halves, checks             half messages, by lease time of the next check; see `transactions`
 //! given_up, given_up_times   expired transactions, likewise
 //!
+//! subscription key: group u32, incarnation u32, topic u32, incarnation u32
 //! location: queue key, queue offset u64 (all ones if not yet assigned), item offset u64,
 //!           store time u64, log index u64, item number u32
 //! ```
@@ -43,12 +49,14 @@
 //!   is below its cursor and not below the queue's minimum offset.
 //! - `delayed` and `timers` have a row per delayed message that is neither visible nor recalled. It may refer
 //!   to a deleted topic until the leader recalls it.
-//! - Members and locks refer only to existing groups and topics. They share `meta` because a release that does not
-//!   know a column family cannot open the state, which would rule out a rollback.
+//! - Members, locks, subscriptions and skips refer only to existing groups and topics. They share `meta` because a release
+//!   that does not know a column family cannot open the state, which would rule out a rollback.
 //! - `segments` has a row per sealed segment at or above the floor.
 
 use bytes::Buf;
 use mq_store::QueueId;
+
+use super::catalog::{SubscriptionGroup, Topic};
 
 /// Column family names, indexed by the constants below. The names are persisted, so some differ from them.
 pub const FAMILIES: &[&str] = &[
@@ -112,6 +120,11 @@ pub(crate) const EXPIRED_COUNT: &[u8] = b"given_up";
 pub(crate) const MEMBER_PREFIX: &[u8] = b"member/";
 pub(crate) const LOCK_PREFIX: &[u8] = b"lock/";
 pub(crate) const REDRIVEN_PREFIX: &[u8] = b"redriven/";
+pub(crate) const SUBSCRIPTION_PREFIX: &[u8] = b"subscription/";
+pub(crate) const GROUP_DELETED_PREFIX: &[u8] = b"group_deleted/";
+pub(crate) const SKIP_COUNT_PREFIX: &[u8] = b"skip_count/";
+pub(crate) const SKIP_RANGE_PREFIX: &[u8] = b"skip_range/";
+pub(crate) const RECOVERY: &[u8] = b"recovery";
 
 /// Reads big-endian numbers from the front of a slice.
 #[derive(Clone, Copy)]
@@ -156,6 +169,34 @@ pub(crate) struct GroupRef {
     pub incarnation: u32,
 }
 
+/// Identifies one group's subscription to one topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct SubscriptionKey {
+    pub group: GroupRef,
+    pub topic_id: u32,
+    pub incarnation: u32,
+}
+
+impl SubscriptionKey {
+    pub(crate) fn new(group: &SubscriptionGroup, topic: &Topic) -> Self {
+        Self { group: group.key(), topic_id: topic.id, incarnation: topic.incarnation }
+    }
+
+    pub(crate) fn queue(self, queue: u32) -> ProgressKey {
+        ProgressKey { group: self.group, queue: QueueId::new(self.topic_id, self.incarnation, queue) }
+    }
+
+    pub(crate) fn encode(self, prefix: &[u8]) -> Vec<u8> {
+        let numbers = [self.group.id, self.group.incarnation, self.topic_id, self.incarnation];
+        [prefix, numbers.map(u32::to_be_bytes).as_flattened()].concat()
+    }
+
+    pub(crate) fn decode(reader: &mut KeyReader<'_>) -> Option<Self> {
+        let group = GroupRef { id: reader.u32()?, incarnation: reader.u32()? };
+        Some(Self { group, topic_id: reader.u32()?, incarnation: reader.u32()? })
+    }
+}
+
 /// Identifies the progress of one group in one queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ProgressKey {
@@ -172,6 +213,14 @@ impl ProgressKey {
         group: GroupRef { id: 0, incarnation: 0 },
         queue: QueueId { topic_id: 0, incarnation: 0, queue: 0 },
     };
+
+    pub(crate) fn subscription(&self) -> SubscriptionKey {
+        SubscriptionKey {
+            group: self.group,
+            topic_id: self.queue.topic_id,
+            incarnation: self.queue.incarnation,
+        }
+    }
 
     pub(crate) fn encode(&self) -> [u8; CURSOR_KEY_LEN] {
         let mut key = [0; CURSOR_KEY_LEN];

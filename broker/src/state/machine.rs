@@ -256,13 +256,9 @@ impl Machine {
             .forget(|queue, end| raised.get(&queue).is_some_and(|(_, min)| end <= *min), batch);
         let starts_at_latest = |group| self.groups.get(group).is_some_and(|group| group.from_latest);
         let lost = self.deliveries.lock().raise(&raised, starts_at_latest, batch);
-        let mut retained = self.retained.write();
-        let mut skipped = Vec::with_capacity(lost.len());
-        for (key @ (group, topic_id, _), count) in lost {
-            retained.skip(key, count, batch);
-            skipped.push(Skipped { group, topic_id, count });
-        }
-        skipped
+        lost.into_iter()
+            .map(|(key, count)| Skipped { group: key.group, topic_id: key.topic_id, count })
+            .collect()
     }
 
     fn apply_item(
@@ -306,15 +302,21 @@ impl Machine {
             }
             command::TOPIC => decoded(item, |command| self.topic(&command, head, batch, effects)),
             command::COMMIT_OFFSET => decoded(item, |command| {
-                self.commit_offset(&command, batch, effects).unwrap_or_else(code_only)
+                self.commit_offset(&command, &[], batch, effects).unwrap_or_else(code_only)
             }),
             command::RESET_OFFSET => decoded(item, |command| {
                 self.reset_offset(&command, at, batch, effects).unwrap_or_else(code_only)
             }),
             command::PULL_COMMIT => {
-                decoded(item, |command| self.pull_commit(&command, batch).unwrap_or_else(code_only))
+                decoded(item, |command| self.pull_commit(&command, &[], batch).unwrap_or_else(code_only))
             }
-            command::SUBSCRIPTION_GROUP => decoded(item, |command| self.group(&command, head.offset, batch)),
+            command::SKIPPING_COMMIT => decoded(item, |command| {
+                self.skipping_commit(&command, batch, effects).unwrap_or_else(code_only)
+            }),
+            command::SUBSCRIPTION => {
+                decoded(item, |command| self.subscribe(command, batch).unwrap_or_else(code_only))
+            }
+            command::SUBSCRIPTION_GROUP => decoded(item, |command| self.group(&command, head, batch)),
             command::CONSUMER_MEMBER => decoded(item, |command| self.consumer_member(command, head, batch)),
             command::QUEUE_LOCK => decoded(item, |command| self.queue_lock(command, head, batch)),
             command::PRODUCER => decoded(item, |command| self.producer(command, batch)),

@@ -1,5 +1,4 @@
-//! Retention state: segment boundaries, the retention floor, the due time by which segments age, and counts
-//! of messages purged before they were consumed.
+//! Retention state: segment boundaries, the retention floor and the due time by which segments age.
 //!
 //! Invariants:
 //! - The floor is a segment base. Only a `retention` command raises it, identically on all members.
@@ -11,7 +10,7 @@ use std::collections::BTreeMap;
 use mq_protocol::cluster::{RetentionCommand, item_result::Code};
 use mq_store::{LogIndex, LogOffset, State, WriteBatch};
 
-use super::keys::{CorruptState, DUE_TIME, FLOOR, GroupRef, KeyReader, META, SEGMENTS, SKIPPED, STORE_TIME};
+use super::keys::{CorruptState, DUE_TIME, FLOOR, KeyReader, META, SEGMENTS, STORE_TIME};
 use super::settings::StoredSettings;
 use super::types::{FrameHead, MachineError, load_family};
 
@@ -37,9 +36,6 @@ pub struct SealedSegment {
     pub store_time: u64,
 }
 
-/// Group, topic id and topic incarnation.
-type SkippedKey = (GroupRef, u32, u32);
-
 /// The state behind `retention` and `time` commands.
 #[derive(Debug, Default)]
 pub(crate) struct Retained {
@@ -51,7 +47,6 @@ pub(crate) struct Retained {
     /// Store time of the newest message; `written` is the value last flushed.
     store_time: u64,
     written: u64,
-    skipped: BTreeMap<SkippedKey, u64>,
     pub(crate) settings: StoredSettings,
 }
 
@@ -70,7 +65,6 @@ impl Retained {
             loaded.floor = LogFloor { offset: LogOffset(offset), index: LogIndex(index) };
         }
         load_family(state, SEGMENTS, |key, value| loaded.load_segment(key, value))?;
-        load_family(state, SKIPPED, |key, value| loaded.load_skipped(key, value))?;
         Ok(loaded)
     }
 
@@ -78,13 +72,6 @@ impl Retained {
         let mut reader = KeyReader(value);
         let ends = (reader.u64()?, reader.u64()?);
         self.segments.insert(KeyReader(key).u64()?, ends);
-        Some(())
-    }
-
-    fn load_skipped(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        let mut reader = KeyReader(key);
-        let group = GroupRef { id: reader.u32()?, incarnation: reader.u32()? };
-        self.skipped.insert((group, reader.u32()?, reader.u32()?), KeyReader(value).u64()?);
         Some(())
     }
 
@@ -145,23 +132,6 @@ impl Retained {
         Ok(Some(self.floor))
     }
 
-    pub(crate) fn skip(&mut self, key: SkippedKey, count: u64, batch: &mut WriteBatch) {
-        let total = self.skipped.entry(key).or_default();
-        *total += count;
-        batch.put(SKIPPED, &skipped_key(key), &total.to_be_bytes());
-    }
-
-    /// Drops the skip counts of deleted groups or topics.
-    pub(crate) fn forget(&mut self, is_deleted: impl Fn(GroupRef, u32) -> bool, batch: &mut WriteBatch) {
-        self.skipped.retain(|key, _| {
-            let keep = !is_deleted(key.0, key.1);
-            if !keep {
-                batch.delete(SKIPPED, &skipped_key(*key));
-            }
-            keep
-        });
-    }
-
     pub(crate) fn floor(&self) -> LogFloor {
         self.floor
     }
@@ -180,11 +150,6 @@ impl Retained {
         };
         self.segments.iter().map(segment).collect()
     }
-
-    /// Returns (group, topic id, skipped messages).
-    pub(crate) fn skipped(&self) -> impl Iterator<Item = (GroupRef, u32, u64)> {
-        self.skipped.iter().map(|((group, topic, _), count)| (*group, *topic, *count))
-    }
 }
 
 fn pair(first: u64, second: u64) -> [u8; 16] {
@@ -192,12 +157,4 @@ fn pair(first: u64, second: u64) -> [u8; 16] {
     bytes[..8].copy_from_slice(&first.to_be_bytes());
     bytes[8..].copy_from_slice(&second.to_be_bytes());
     bytes
-}
-
-fn skipped_key((group, topic_id, incarnation): SkippedKey) -> [u8; 16] {
-    let mut key = [0; 16];
-    for (i, number) in [group.id, group.incarnation, topic_id, incarnation].into_iter().enumerate() {
-        key[i * 4..][..4].copy_from_slice(&number.to_be_bytes());
-    }
-    key
 }

@@ -1,10 +1,12 @@
 //! Read access to a broker group's state.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use mq_protocol::cluster::{SkippedMessages, SubscriptionState};
 use mq_store::{
     CommitLog, DigestReport, Digests, EntryId, Index, LogOffset, QueueId, QueueTable, StoreError,
 };
@@ -12,9 +14,9 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::catalog::{Catalog, ChangedTopics, SubscriptionGroup, Topic};
-use super::delivery::Deliveries;
+use super::delivery::{Deliveries, Recovery};
 use super::dispatch::Arrivals;
-use super::keys::ProgressKey;
+use super::keys::{ProgressKey, SubscriptionKey};
 use super::locks;
 use super::members::{Member, Members};
 use super::pins::{RecordPin, is_pinned_below, pins_between};
@@ -221,13 +223,54 @@ impl StateView {
     /// Returns, per group and topic, the number of messages purged before they were consumed.
     #[must_use]
     pub fn skipped(&self) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, u64)> {
-        let shared = self.shared();
-        let catalog = shared.catalog.read();
-        let retained = shared.retained.read();
-        let named = retained.skipped().filter_map(|(group, topic, count)| {
-            Some((catalog.group_by_id(group.id)?, catalog.topic_by_id(topic)?, count))
-        });
-        named.collect()
+        let all =
+            self.skip_counts().into_iter().map(|(group, topic, counts)| (group, topic, counts.retention));
+        all.filter(|(.., count)| *count > 0).collect()
+    }
+
+    /// Returns the skipped messages of every group and topic that has any.
+    pub(crate) fn skip_counts(&self) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, SkippedMessages)> {
+        let counts = self.shared().deliveries.lock().skips().counts().clone();
+        self.resolve_all(counts)
+    }
+
+    pub(crate) fn skipped_by(&self, group: &SubscriptionGroup, topic: &Topic) -> Option<SkippedMessages> {
+        self.shared().deliveries.lock().skips().counts().get(&SubscriptionKey::new(group, topic)).copied()
+    }
+
+    /// Returns whether the feature level has durable subscriptions.
+    pub(crate) fn records_subscriptions(&self) -> bool {
+        self.shared().deliveries.lock().records_subscriptions()
+    }
+
+    /// Returns a subscription, which may have ended.
+    pub(crate) fn subscription(&self, group: &SubscriptionGroup, topic: &Topic) -> Option<SubscriptionState> {
+        self.shared().deliveries.lock().subscription(SubscriptionKey::new(group, topic))
+    }
+
+    /// Returns all subscriptions by group id and topic id, including those that have ended.
+    pub(crate) fn subscriptions(&self) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, SubscriptionState)> {
+        let subscriptions = self.shared().deliveries.lock().subscriptions();
+        self.resolve_all(subscriptions)
+    }
+
+    /// Returns the group and the topic of a subscription, unless one of them was deleted.
+    pub(crate) fn resolve(&self, key: SubscriptionKey) -> Option<(Arc<SubscriptionGroup>, Arc<Topic>)> {
+        let (group, topic) = (self.group_by_id(key.group.id)?, self.topic_by_id(key.topic_id)?);
+        (SubscriptionKey::new(&group, &topic) == key).then_some((group, topic))
+    }
+
+    fn resolve_all<T>(
+        &self,
+        entries: impl IntoIterator<Item = (SubscriptionKey, T)>,
+    ) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, T)> {
+        let resolved = |(key, value)| self.resolve(key).map(|(group, topic)| (group, topic, value));
+        entries.into_iter().filter_map(resolved).collect()
+    }
+
+    /// Returns the last restore or forced recovery.
+    pub(crate) fn recovery(&self) -> Option<Recovery> {
+        self.shared().deliveries.lock().recovery()
     }
 
     /// Returns whether a pending message or a retained pointer pins a record below `floor`. Blocks on disk
@@ -248,17 +291,24 @@ impl StateView {
         self.shared().timers.with_state(|state| pins_between(state, (from, to), max))
     }
 
-    /// Returns whether every message below `floor` has at least one consumer group and is settled by all of
-    /// them. Blocks on disk I/O.
+    /// Returns whether every message below `floor` is settled by all subscriptions of its topic. A topic that has never had
+    /// one awaits its first consumer group, and is not settled. Blocks on disk I/O.
     pub(crate) fn settled_below(&self, floor: LogOffset) -> Result<bool, StoreError> {
         let shared = self.shared();
-        let settled = shared.deliveries.lock().settled();
+        let mut by_topic = BTreeMap::<_, Vec<_>>::new();
+        for (key, state) in shared.deliveries.lock().subscriptions() {
+            by_topic
+                .entry((key.topic_id, key.incarnation))
+                .or_default()
+                .extend((!state.ended).then_some(key));
+        }
         for topic in self.topics() {
-            let incarnation = (topic.id, topic.incarnation);
+            let subscriptions = by_topic.get(&(topic.id, topic.incarnation));
             for queue in 0..topic.queues {
-                let id = QueueId::new(incarnation.0, incarnation.1, queue);
+                let id = QueueId::new(topic.id, topic.incarnation, queue);
                 let first = shared.queues.first_at(id, floor)?;
-                if first > shared.queues.range(id).0 && first.0 > settled.below(incarnation, queue) {
+                let settled = subscriptions.map_or(0, |keys| shared.deliveries.lock().settled(keys, id));
+                if first > shared.queues.range(id).0 && first.0 > settled {
                     return Ok(false);
                 }
             }

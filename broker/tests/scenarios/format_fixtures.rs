@@ -10,6 +10,7 @@ mod generator;
 mod level_3;
 mod level_4;
 mod level_7;
+mod level_8;
 mod pending;
 mod phase;
 mod topics;
@@ -115,7 +116,9 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
 async fn check(level: u32, deleted: &[&str]) {
     let _permit = test_permit().await;
     let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, SERVER);
-    let added = [(4, REMOTING_KINDS), (7, &["settings"])].into_iter().filter(|(since, _)| level >= *since);
+    let added = [(4, REMOTING_KINDS), (7, &["settings"]), (8, &["subscription", "skipping_commit"])]
+        .into_iter()
+        .filter(|(since, _)| level >= *since);
     let kinds: Vec<_> = KINDS.iter().chain(added.flat_map(|(_, kinds)| kinds)).copied().collect();
     archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, &kinds);
     let config = config(dir.path());
@@ -142,6 +145,9 @@ async fn check(level: u32, deleted: &[&str]) {
         }
         if level >= 7 {
             level_7::check(&phase).await;
+        }
+        if level >= 8 {
+            level_8::check(&phase).await;
         }
     }
     broker.stop().await;
@@ -207,6 +213,11 @@ async fn level_7_state_is_preserved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_7_queues_and_index_are_rebuilt_from_the_log() {
     check(7, &["consumequeue", "index"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_8_state_is_preserved() {
+    check(8, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

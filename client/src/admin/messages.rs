@@ -1,6 +1,7 @@
-//! Consumer lag, reading a topic, dead letters, and the state of one message. Each request concerns one broker group.
+//! Subscriptions, lag, reading a topic, dead letters, and the state of one message. Each request concerns one broker group.
 
 use mq_protocol::cluster::message_admin_client::MessageAdminClient;
+use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
 use mq_protocol::cluster::{self, AdminResult};
 
 use super::request::AdminResponse;
@@ -9,7 +10,7 @@ use crate::core::method;
 use crate::error::Cause;
 
 macro_rules! requests {
-    ($($(#[$doc:meta])+ $method:ident($request:ident) -> $response:ident;)+) => {$(
+    ($client:ident: $($(#[$doc:meta])+ $method:ident($request:ident) -> $response:ident;)+) => {$(
         impl AdminResponse for cluster::$response {
             fn result(&self) -> Option<&AdminResult> {
                 self.result.as_ref()
@@ -19,7 +20,7 @@ macro_rules! requests {
         impl Admin {
             $(#[$doc])+
             pub async fn $method(&self, request: cluster::$request) -> Result<cluster::$response, AdminError> {
-                let response = self.request_group(&request.group, &request, method!(MessageAdminClient::$method));
+                let response = self.request_group(&request.group, &request, method!($client::$method));
                 response.await.map_err(blame_release)
             }
         }
@@ -27,6 +28,13 @@ macro_rules! requests {
 }
 
 requests! {
+    SubscriptionAdminClient:
+    /// Ends a consumer group's subscription to a topic. Its offsets remain. Needs feature level 8.
+    end_subscription(EndSubscriptionRequest) -> EndSubscriptionResponse;
+}
+
+requests! {
+    MessageAdminClient:
     /// Returns one page of the offsets and the lag of consumer groups.
     get_consumer_progress(GetConsumerProgressRequest) -> GetConsumerProgressResponse;
     /// Reads all queues of a topic in the order of storage, without using or affecting a consumer group.

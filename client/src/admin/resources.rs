@@ -9,7 +9,7 @@ use mq_protocol::cluster::{
     ListGivenUpRequest, ListGivenUpResponse, ListSubscriptionGroupsRequest, ListTopicRoutesRequest,
     ListTopicsRequest, PlaceTopicRequest, PutSubscriptionGroupRequest, PutTopicRequest, QueueOffsetsRequest,
     QueueOffsetsResponse, QueueReset, ReadQueueRequest, ReadQueueResponse, ResetOffsetRequest,
-    SubscriptionGroupInfo, TopicInfo, TopicRoute, TransferLeadershipRequest,
+    ResetOffsetResponse, SubscriptionGroupInfo, TopicInfo, TopicRoute, TransferLeadershipRequest,
 };
 use mq_protocol::names;
 
@@ -109,10 +109,15 @@ impl Admin {
 
     /// Resets a consumer group's offsets in the queues of a topic.
     pub async fn reset_offset(&self, request: ResetOffsetRequest) -> Result<Vec<QueueReset>, AdminError> {
-        Ok(self
-            .request_group(&request.group, &request, method!(BrokerAdminClient::reset_offset))
-            .await?
-            .queues)
+        Ok(self.reset_offset_detailed(request).await?.queues)
+    }
+
+    /// Like [`Self::reset_offset`], but also returns the running consumers that can undo the reset.
+    pub async fn reset_offset_detailed(
+        &self,
+        request: ResetOffsetRequest,
+    ) -> Result<ResetOffsetResponse, AdminError> {
+        self.request_group(&request.group, &request, method!(BrokerAdminClient::reset_offset)).await
     }
 
     /// Reads one queue, starting at an offset. The read is linearizable unless `request.local` is set, in which case

@@ -145,7 +145,7 @@ impl Pull {
             return Err(rejected());
         }
         let deadline = locked_until.map_or(deadline, |until| until.min(deadline));
-        let positions = self.shared.sync_queues(&source, Vec::new(), None, deadline).await?.positions;
+        let positions = self.shared.sync_queues(&source, Vec::new(), None, false, deadline).await?.positions;
         let stored =
             positions.get(queue.id as usize).filter(|stored| stored.epoch == epoch).ok_or_else(rejected)?;
         if stored.committed && stored.offset > position {
@@ -205,7 +205,7 @@ impl PullConsumer {
         }
         let requests = by_source.into_values().map(|(source, commits)| async move {
             let response =
-                pull.shared.sync_queues(&source, commits.clone(), None, pull.shared.deadline()).await;
+                pull.shared.sync_queues(&source, commits.clone(), None, false, pull.shared.deadline()).await;
             let response = response.map_err(commit_error)?;
             pull.queues.lock().record_commits(&source, &commits, &response.rejected_commits);
             let rejected = response.rejected_commits.first();
@@ -225,7 +225,7 @@ impl PullConsumer {
         let sources = shared.sources_of(&topic, &FilterExpression::all(), shared.deadline()).await?;
         let source = sources.iter().find(|source| source.group.name == queue.broker_group);
         let source = source.ok_or_else(|| no_such_queue(queue))?;
-        let response = shared.sync_queues(source, Vec::new(), None, shared.deadline()).await?;
+        let response = shared.sync_queues(source, Vec::new(), None, false, shared.deadline()).await?;
         let position = response.positions.get(queue.id as usize).ok_or_else(|| no_such_queue(queue))?;
         Ok(position.committed.then_some(position.offset))
     }

@@ -91,11 +91,17 @@ fn every_time_format_resolves_to_the_same_instant() {
 }
 
 #[test]
-fn ambiguous_and_future_times_are_rejected() {
+fn reset_to_a_future_time_warns() {
+    let mock = MockCluster::with_nodes(1);
+    for time in ["2999-01-01#00:00:00:000", "1764450191000000"] {
+        expect(mqadmin(&mock, "resetOffsetByTime -g g -t demo -s").arg(time), 0, "in the future");
+    }
+}
+
+#[test]
+fn ambiguous_times_are_rejected() {
     let mock = MockCluster::with_nodes(1);
     for (zone, time, reason) in [
-        (SHANGHAI, "2999-01-01#00:00:00:000", "in the future"),
-        (SHANGHAI, "1764450191000000", "in the future"),
         (SHANGHAI, "20251129", "expected `now`"),
         (SHANGHAI, "20251129210311", "expected `now`"),
         (SHANGHAI, "2025-13-01#00:00:00:000", "expected `now`"),

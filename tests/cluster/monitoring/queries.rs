@@ -9,7 +9,8 @@ use super::prometheus::Prometheus;
 use crate::array;
 
 /// A healthy cluster has no series of these, so their labels come from the generated reference.
-const ONLY_AFTER_FAULTS: [&str; 2] = ["raftmq_skipped_messages", "raftmq_contradicting_filters"];
+const ONLY_AFTER_FAULTS: [&str; 3] =
+    ["raftmq_consumer_skipped_messages", "raftmq_skipped_messages", "raftmq_contradicting_filters"];
 /// The values of Grafana's variables.
 const VARIABLES: [(&str, &str); 5] = [
     ("$cluster", "local"),

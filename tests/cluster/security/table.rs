@@ -129,6 +129,8 @@ fn broker_rpcs(offset: u64) -> Rows {
         (Rules("Update Group:readers, Sub|Get Topic:%DLQ%readers"), rpc("MessageAdmin/RedriveDeadLetters", message!(c::RedriveDeadLettersRequest { consumer_group: "readers", all: true }))),
         (READ_OFFSET, rpc("MessageAdmin/ExplainMessage", message!(c::ExplainMessageRequest { topic: "orders", consumer_group: "readers", by: c::explain_message_request::By::Key("k".into()) }))),
         (CONSUME, rpc("QueueSharing/SyncQueues", message!(c::SyncQueuesRequest { broker_group: "broker-a", consumer_group: "readers", topic: "orders" }))),
+        (RESET, rpc("SubscriptionAdmin/EndSubscription", message!(c::EndSubscriptionRequest { topic: "orders", consumer_group: "readers" }))),
+        (Node, rpc("SubscriptionAdmin/ExchangeSubscriptions", ())),
         (Node, rpc(&admin("CheckTransaction"), message!(c::CheckTransactionRequest { topic: "orders" }))),
         (Node, rpc(&admin("ConfirmDeliveries"), ())),
         (Node, rpc("Forwarding/Forward", message!(forward::ForwardRequest { operation: route }))),

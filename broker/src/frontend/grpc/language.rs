@@ -28,7 +28,7 @@ impl Language {
             // The Node.js client sends HTTP in this header.
             "HTTP" | "NODE_JS" => Self::Node,
             "RUST" if client.version == "5.0.0" => Self::Rust500,
-            "RUST" if client.version.starts_with("raftmq-") => Self::Native,
+            "RUST" if client.is_native() => Self::Native,
             "DOTNET" => Self::DotNet,
             "JAVA" => Self::Java,
             "GO" => Self::Go,

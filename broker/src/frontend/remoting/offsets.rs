@@ -100,7 +100,7 @@ async fn reset(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     };
     let (service, deadline) = (call.service(), call.cx.respond_by());
     let queues =
-        service.reset_offsets(leader.group, (&group, &topic), queue, to, leader.term, deadline).await?;
+        service.reset_offsets(leader.group, (&group, &topic), queue, to, leader.term, deadline).await?.queues;
     let offsets = queues.iter().map(|reset| (reset.queue, reset.after));
     Ok(Frame::ok().with_body(offset_table(call.broker_group(), &topic.name, offsets)))
 }

@@ -14,6 +14,7 @@ const FLAG_COMMIT: u32 = 1;
 const FLAG_SUSPEND: u32 = 2;
 const FLAG_SUBSCRIPTION: u32 = 4;
 const FLAG_CLASS_FILTER: u32 = 8;
+const FLAG_LITE: u32 = 16;
 
 /// Maximum stored bytes in a response, unless its first message alone is larger. RocketMQ has the same limit.
 const STORED_BYTES_MAX: u64 = 256 << 10;
@@ -82,6 +83,7 @@ fn decode(call: &Call) -> Result<RemotingPull> {
         commit: commit.filter(|_| flags & FLAG_COMMIT != 0),
         expression: (flags & FLAG_SUBSCRIPTION != 0).then(|| expression.to_owned()),
         sql,
+        lite: flags & FLAG_LITE != 0 || request.code == request::LITE_PULL_MESSAGE,
         version: request.optional("subVersion")?.unwrap_or(0),
         poll_until: poll_end.filter(|_| flags & FLAG_SUSPEND != 0).unwrap_or_else(Instant::now),
     })

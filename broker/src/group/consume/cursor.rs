@@ -1,4 +1,4 @@
-//! The leader's handling of remoting consumers' offsets: commits, the fence of a reset, and where a new group starts.
+//! The leader's handling of remoting consumers' offsets: commits, and the fence of a reset or recovery.
 //!
 //! Every pull carries a commit, so these are collected and proposed together. A leader change loses the collected ones, but
 //! clients also commit explicitly every few seconds and when they give up a queue.
@@ -6,28 +6,23 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::PullCommitCommand;
 use mq_protocol::cluster::item_result::Code;
 use mq_protocol::cluster::pull_commit_command::Action;
-use mq_protocol::command;
+use mq_protocol::cluster::{PullCommitCommand, skipping_commit_command};
+use mq_store::Term;
 use mq_store::item::EncodedItem;
-use mq_store::{QueueId, QueueOffset, Term, Unit};
 use parking_lot::Mutex;
 
 use super::ConsumeService;
-use super::ack::{encode_item, queue_ref};
-use super::read;
+use super::ack::queue_ref;
 use crate::model::BrokerError;
-use crate::state::SubscriptionGroup;
+use crate::state::delivery::Moved;
 use crate::state::keys::ProgressKey;
 
 /// Maximum commits per proposal.
 const FLUSH_BATCH: usize = 1_024;
 /// How long a fence redirects pulls, from the first one. A consumer that manages its own offsets may never follow.
 const REDIRECT_FOR: Duration = Duration::from_secs(60);
-/// A new group starts at offset 0 if that message is this close to the end of the log. RocketMQ asks whether it is
-/// still in memory.
-const RECENT_BYTES: u64 = 4 << 30;
 
 /// A group's position in a queue.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,8 +33,14 @@ pub(crate) struct Cursor {
     pub reset_index: u64,
     /// No consumer has followed the last reset yet.
     pub fenced: bool,
-    /// POP deliveries are in flight or waiting.
-    pub popped: bool,
+    /// What has set the cursor, until a consumer moves it.
+    pub moved: Option<Moved>,
+}
+
+impl Cursor {
+    pub(crate) fn is_fenced_by_recovery(&self) -> bool {
+        self.fenced && self.moved == Some(Moved::ByRecovery)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,7 +80,7 @@ impl ConsumeService {
             offset: progress.first_unsettled(),
             reset_index: progress.reset_index,
             fenced: progress.fenced,
-            popped: progress.unsettled() > 0,
+            moved: progress.moved,
         })
     }
 
@@ -131,7 +132,9 @@ impl ConsumeService {
         let _flushing = waiting.await.map_err(|_| BrokerError::NoQuorum)?;
         let commits: Vec<_> = self.pulls.pending.lock().clone().into_iter().collect();
         for batch in commits.chunks(FLUSH_BATCH) {
-            let items = batch.iter().map(|(key, commit)| commit_item(*key, *commit, Action::Raise));
+            let items = batch.iter().map(|(key, commit)| {
+                self.pull_commit_item(*key, (commit.reset_index, commit.offset), Action::Raise)
+            });
             // A rejected commit is obsolete: its cursor was reset, or its topic or group deleted.
             self.propose(term, items.collect(), deadline).await?;
             let mut pending = self.pulls.pending.lock();
@@ -176,7 +179,7 @@ impl ConsumeService {
             return Ok(true);
         }
         let action = if may_lower { Action::Set } else { Action::Raise };
-        let item = commit_item(key, Commit { reset_index: cursor.reset_index, offset }, action);
+        let item = self.pull_commit_item(key, (cursor.reset_index, offset), action);
         let result = self.propose(term, vec![item], deadline).await?.pop().unwrap_or_default();
         match result.code() {
             Code::Rejected => Ok(false),
@@ -185,7 +188,7 @@ impl ConsumeService {
         }
     }
 
-    /// Returns the offset to which a reset redirects a pull at `offset`, if any. A pull at that offset lifts the fence.
+    /// Returns the offset to which a fence redirects a pull at `offset`, if any. A pull at that offset lifts the fence.
     pub(crate) async fn pass_fence(
         &self,
         key: ProgressKey,
@@ -198,8 +201,9 @@ impl ConsumeService {
             return Ok(None);
         }
         self.read_barrier(deadline).await?;
-        let Some(Cursor { offset: target, reset_index, .. }) = fenced() else { return Ok(None) };
-        if offset != target {
+        let Some(cursor @ Cursor { offset: target, reset_index, .. }) = fenced() else { return Ok(None) };
+        // A recovery moves no consumer forward.
+        if offset > target || offset < target && !cursor.is_fenced_by_recovery() {
             if !self.pulls.redirect_expired(key, reset_index, Instant::now()) {
                 return Ok(Some(target));
             }
@@ -214,7 +218,8 @@ impl ConsumeService {
                 "consumer ignores an offset reset"
             );
         }
-        let item = commit_item(key, Commit { reset_index, offset }, Action::Unfence);
+        self.record_pull(key, target..target, None);
+        let item = self.pull_commit_item(key, (reset_index, target), Action::Unfence);
         self.propose(term, vec![item], deadline).await?;
         self.pulls.redirecting.lock().remove(&key);
         // Another reset may have come first.
@@ -227,52 +232,34 @@ impl ConsumeService {
         self.cursor(key).is_some_and(|cursor| cursor.fenced && redirected != Some(cursor.reset_index))
     }
 
-    /// Returns where a group without a cursor starts, or `None` if the consumer's own setting decides.
-    pub(crate) async fn initial_offset(
-        &self,
-        group: Option<&SubscriptionGroup>,
-        id: QueueId,
-    ) -> Result<Option<u64>, BrokerError> {
-        let created_at = group.filter(|group| group.from_latest).map(|group| group.created_at);
-        let view = self.view.clone();
-        let find = move || {
-            let (shared, (min, end)) = (view.shared(), view.queue_range(id));
-            let unit = |offset| {
-                read::empty_if_purged(shared.queues.read(id, QueueOffset(offset), 1))
-                    .map(|mut units| units.pop())
-            };
-            if let Some(created_at) = created_at {
-                let is_later = |offset| Ok(unit(offset)?.is_some_and(|unit| unit.offset >= created_at));
-                return read::binary_search(&view, id, is_later).map(Some);
-            }
-            let is_recent =
-                |unit: Unit| shared.index.applied().0.saturating_sub(unit.offset.0) <= RECENT_BYTES;
-            Ok((min == 0 && (end == 0 || unit(0)?.is_some_and(is_recent))).then_some(0))
-        };
-        tokio::task::spawn_blocking(find).await?
-    }
-
     /// Drops what an earlier term has left, or else the redirections of cursors that are no longer fenced.
     pub(super) fn prune_pull_state(&self, leads: bool) {
         self.modes.remove_idle();
+        self.prune_pulled();
         if !leads {
             self.pulls.pending.lock().clear();
         }
         let is_fenced = |key| self.cursor(key).is_some_and(|cursor| cursor.fenced);
         self.pulls.redirecting.lock().retain(|key, _| leads && is_fenced(*key));
     }
-}
 
-fn commit_item(key: ProgressKey, Commit { reset_index, offset }: Commit, action: Action) -> EncodedItem {
-    let command = PullCommitCommand {
-        group_id: key.group.id,
-        group_incarnation: key.group.incarnation,
-        queue: Some(queue_ref(key.queue)),
-        offset,
-        reset_index,
-        action: action as i32,
-    };
-    encode_item(command::PULL_COMMIT, &command)
+    /// Encodes the commit of a consumer that has seen the reset at `reset_index`.
+    pub(crate) fn pull_commit_item(
+        &self,
+        key: ProgressKey,
+        (reset_index, offset): (u64, u64),
+        action: Action,
+    ) -> EncodedItem {
+        let command = PullCommitCommand {
+            group_id: key.group.id,
+            group_incarnation: key.group.incarnation,
+            queue: Some(queue_ref(key.queue)),
+            offset,
+            reset_index,
+            action: action as i32,
+        };
+        self.encode_commit(key, skipping_commit_command::Commit::Pulled(command))
+    }
 }
 
 #[cfg(test)]

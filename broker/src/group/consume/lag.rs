@@ -3,7 +3,7 @@
 use mq_protocol::cluster::QueueLag;
 use mq_store::{LogOffset, QueueId};
 
-use super::{ConsumeService, read};
+use super::{ConsumeService, read, start_offset};
 use crate::model::BrokerError;
 use crate::state::keys::ProgressKey;
 use crate::state::{SubscriptionGroup, Topic};
@@ -71,18 +71,6 @@ impl ConsumeService {
         })
     }
 
-    /// Returns where a consumer group without a cursor begins.
-    pub(crate) fn start_offset(
-        &self,
-        consumer: &SubscriptionGroup,
-        queue: QueueId,
-    ) -> Result<u64, BrokerError> {
-        match consumer.from_latest {
-            true => read::first_from(&self.view, queue, consumer.created_at),
-            false => Ok(self.view.queue_range(queue).0),
-        }
-    }
-
     fn position(&self, consumer: &SubscriptionGroup, queue: QueueId) -> Result<Position, BrokerError> {
         let (shared, key) = (self.view.shared(), ProgressKey { group: consumer.key(), queue });
         let known = shared.deliveries.lock().progress(&key).map(|progress| {
@@ -92,7 +80,7 @@ impl ConsumeService {
         });
         let (offsets, unsettled, in_flight) = match known {
             Some(known) => known,
-            None => ([self.start_offset(consumer, queue)?; 3], 0, 0),
+            None => ([start_offset(&self.view, consumer, queue)?; 3], 0, 0),
         };
         // Read after the cursor, so that the lag is never too low.
         let (min, end) = self.view.queue_range(queue);

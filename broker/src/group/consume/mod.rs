@@ -16,6 +16,7 @@ mod mode;
 mod monitor;
 mod offset;
 mod pull;
+mod pulled;
 pub(crate) mod read;
 mod receive;
 pub(crate) mod redrive;
@@ -24,6 +25,7 @@ mod reservation;
 mod seeded_bugs;
 mod selector;
 mod skipped;
+mod start;
 
 #[cfg(test)]
 mod tests;
@@ -49,11 +51,11 @@ pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
 pub(crate) use pull::QueueRead;
 pub use receive::Receive;
+pub(crate) use start::start_offset;
 
 use crate::config::Limits;
 use crate::model::BrokerError;
 use crate::state::dispatch::WaitTable;
-use crate::state::keys::GroupRef;
 use crate::state::{StateView, SubscriptionGroup, Topic};
 use monitor::SubscriptionMonitor;
 use receive::Demand;
@@ -93,8 +95,7 @@ struct ResolvedSubscription {
 
 impl ResolvedSubscription {
     fn key(&self) -> SelectorKey {
-        let group = GroupRef { id: self.group.id, incarnation: self.group.incarnation };
-        SelectorKey { group, topic_id: self.topic.id, incarnation: self.topic.incarnation }
+        SelectorKey::new(&self.group, &self.topic)
     }
 }
 
@@ -120,6 +121,8 @@ pub struct ConsumeService {
     monitor: SubscriptionMonitor,
     modes: mode::Modes,
     pulls: cursor::PullCursors,
+    pulled: parking_lot::Mutex<pulled::PulledOffsets>,
+    queries: start::Queries,
     /// Dead letters not yet reported, by consumer group id and topic id.
     dead_lettered: parking_lot::Mutex<BTreeMap<(u32, u32), u64>>,
 }
@@ -148,6 +151,8 @@ impl ConsumeService {
             monitor: SubscriptionMonitor::default(),
             modes: mode::Modes::default(),
             pulls: cursor::PullCursors::default(),
+            pulled: parking_lot::Mutex::default(),
+            queries: start::Queries::default(),
             dead_lettered: parking_lot::Mutex::default(),
         })
     }

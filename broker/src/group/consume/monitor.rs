@@ -6,8 +6,6 @@
 //!
 //! Each is logged when it begins and shown in the consumer group list while it lasts. The first also has a
 //! metric.
-//!
-//! The monitor also remembers which subscriptions have been polled, because an empty receive stores no progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -105,8 +103,6 @@ impl FilterConflict {
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionMonitor {
     subscriptions: Mutex<BTreeMap<SubscriptionKey, Observed>>,
-    /// Entries do not expire, so that the lag of a group whose consumers have stopped stays visible.
-    polled: Mutex<BTreeSet<SubscriptionKey>>,
 }
 
 impl SubscriptionMonitor {
@@ -135,33 +131,15 @@ impl SubscriptionMonitor {
             *seen = now;
             return;
         }
-        self.remember(key);
         observed.expire(now);
         if observed.by_client.len() < MAX_CLIENTS || observed.by_client.contains_key(client) {
             observed.by_client.insert(client.to_owned(), (filter.clone(), now));
         }
         observed.check_filters();
     }
-
-    fn remember(&self, key: SubscriptionKey) {
-        let mut polled = self.polled.lock();
-        if polled.len() < MAX_SUBSCRIPTIONS {
-            polled.insert(key);
-        }
-    }
 }
 
 impl super::ConsumeService {
-    /// Returns the group id and topic id of each subscription that was polled while this node led. Forgets deleted ones.
-    pub(crate) fn polled_subscriptions(&self) -> Vec<(u32, u32)> {
-        let mut polled = self.monitor.polled.lock();
-        polled.retain(|&[topic, topic_incarnation, group, group_incarnation]| {
-            self.view.topic_by_id(topic).is_some_and(|topic| topic.incarnation == topic_incarnation)
-                && self.view.group_by_id(group).is_some_and(|group| group.incarnation == group_incarnation)
-        });
-        polled.iter().map(|&[topic, _, group, _]| (group, topic)).collect()
-    }
-
     /// Returns the current filter conflicts that this node has observed as leader.
     pub(crate) fn filter_conflicts(&self) -> Vec<FilterConflict> {
         let now = Instant::now();

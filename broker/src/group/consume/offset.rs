@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
-use mq_protocol::cluster::{CommitOffsetCommand, ItemResult, QueueReset, item_result::Code};
+use mq_protocol::cluster::{
+    CommitOffsetCommand, ItemResult, QueueReset, item_result::Code, skipping_commit_command::Commit,
+};
 use mq_protocol::{command, feature_level};
 use mq_store::QueueId;
-use mq_store::item::EncodedItem;
 
 use super::ack::{encode_item, queue_ref};
 use super::read;
@@ -64,7 +65,17 @@ impl ConsumeService {
             self.commit_locally(self.progress_key(subscription, queue)?, offset);
             return Ok(());
         }
-        let items = vec![self.commit_item(command::COMMIT_OFFSET, subscription, queue, offset)?];
+        let key = self.progress_key(subscription, queue)?;
+        if let Some(cursor) =
+            self.cursor(key).filter(|cursor| cursor.is_fenced_by_recovery() && offset > cursor.offset)
+        {
+            let detail = format!(
+                "{offset} may date from before the broker group was recovered; pull from offset {} first, or reset the offset",
+                cursor.offset
+            );
+            return Err(BrokerError::OffsetOutOfRange { detail });
+        }
+        let items = vec![self.encode_commit(key, Commit::Set(commit_command(key, offset)))];
         let results = self.propose(term, items, deadline).await?;
         let result = results.first().cloned().unwrap_or_default();
         self.check_commit(subscription, queue, offset, &result)
@@ -107,7 +118,8 @@ impl ConsumeService {
         deadline: Instant,
     ) -> Result<Vec<QueueReset>, BrokerError> {
         let term = self.leader_term()?;
-        let topic = self.resolve(subscription)?.topic;
+        let resolved = self.resolve(subscription)?;
+        let (key, topic) = (resolved.key(), resolved.topic);
         let queues = queue.map_or(0..topic.queues, |queue| queue..queue.saturating_add(1));
         self.flush_commits(term, deadline).await?;
         let mut resets = Vec::new();
@@ -117,7 +129,8 @@ impl ConsumeService {
             let after = match to {
                 ResetTo::StoredAt(time) => self.search(name, SearchBy::Time(time)).await?,
                 ResetTo::BackTo(time) => {
-                    self.search(name, SearchBy::Time(time)).await?.min(before.unwrap_or(u64::MAX))
+                    let start = self.start(key.queue(queue), deadline).await?;
+                    self.search(name, SearchBy::Time(time)).await?.min(before.unwrap_or(start))
                 }
                 ResetTo::Offset(offset) => offset,
             };
@@ -125,30 +138,15 @@ impl ConsumeService {
         }
         let fences = self.raft.status().feature_level >= feature_level::REMOTING;
         let kind = if fences { command::RESET_OFFSET } else { command::COMMIT_OFFSET };
-        let items = resets.iter().map(|reset| self.commit_item(kind, subscription, reset.queue, reset.after));
-        let results = self.propose(term, items.collect::<Result<_, _>>()?, deadline).await?;
+        let items = resets
+            .iter()
+            .map(|reset| encode_item(kind, &commit_command(key.queue(reset.queue), reset.after)));
+        let results = self.propose(term, items.collect(), deadline).await?;
         for (reset, result) in resets.iter().zip(results) {
             self.check_commit(subscription, reset.queue, reset.after, &result)?;
             self.view.shared().arrivals.queue_notifier(queue_id(&topic, reset.queue)?).notify_waiters();
         }
         Ok(resets)
-    }
-
-    fn commit_item(
-        &self,
-        kind: u8,
-        subscription: Subscription<'_>,
-        queue: u32,
-        offset: u64,
-    ) -> Result<EncodedItem, BrokerError> {
-        let key = self.progress_key(subscription, queue)?;
-        let command = CommitOffsetCommand {
-            group_id: key.group.id,
-            group_incarnation: key.group.incarnation,
-            queue: Some(queue_ref(key.queue)),
-            offset,
-        };
-        Ok(encode_item(kind, &command))
     }
 
     fn check_commit(
@@ -195,6 +193,15 @@ impl ConsumeService {
     ) -> Result<ProgressKey, BrokerError> {
         let resolved = self.resolve(subscription)?;
         Ok(ProgressKey { group: resolved.key().group, queue: queue_id(&resolved.topic, queue)? })
+    }
+}
+
+fn commit_command(ProgressKey { group, queue }: ProgressKey, offset: u64) -> CommitOffsetCommand {
+    CommitOffsetCommand {
+        group_id: group.id,
+        group_incarnation: group.incarnation,
+        queue: Some(queue_ref(queue)),
+        offset,
     }
 }
 

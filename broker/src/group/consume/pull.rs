@@ -58,6 +58,15 @@ pub(crate) struct QueueRead<'a> {
 impl ConsumeService {
     /// Reads messages, waiting until `poll_until` if there are none.
     pub async fn pull(&self, request: Pull) -> Result<PullResponse, BrokerError> {
+        self.pull_as(request, None).await
+    }
+
+    /// Like [`Self::pull`]. `independent` names a consumer that does not follow offset resets.
+    pub(crate) async fn pull_as(
+        &self,
+        request: Pull,
+        independent: Option<&str>,
+    ) -> Result<PullResponse, BrokerError> {
         let Pull { namespace, group_namespace, group, topic, filter, .. } = &request;
         let Pull { offset, batch, poll_until, deadline, .. } = request;
         let max_bytes = MAX_RESPONSE_BYTES;
@@ -82,7 +91,21 @@ impl ConsumeService {
             }
             queue_id(&resolved.topic, request.queue).map(Some)
         };
-        self.read_queue(read, authorize).await
+        authorize()?;
+        let key =
+            self.progress_key(Subscription { namespace, group_namespace, group, topic }, request.queue)?;
+        // A broadcasting consumer cannot be told from the others, so only a recovery redirects.
+        if self.cursor(key).is_some_and(|cursor| cursor.is_fenced_by_recovery())
+            && let Some(next_offset) = self.pass_fence(key, offset, self.leader_term()?, deadline).await?
+        {
+            return Ok(PullResponse { messages: Vec::new(), next_offset, out_of_range: true });
+        }
+        self.record_pull(key, offset..offset, independent);
+        let response = self.read_queue(read, authorize).await?;
+        if !response.out_of_range {
+            self.record_pull(key, offset..response.next_offset, independent);
+        }
+        Ok(response)
     }
 
     /// Reads from the applied state of any member, waiting for messages if there are none.
@@ -109,7 +132,10 @@ impl ConsumeService {
             let (min, end) = self.view.queue_range(id);
             if !(min..=end).contains(&offset) {
                 if std::mem::replace(&mut caught_up, true) {
-                    return Ok(empty(offset.clamp(min, end), true));
+                    // A client past the end has seen none of the messages that reuse its offsets.
+                    let reused =
+                        if offset > end { self.first_reused(id, read.deadline).await? } else { None };
+                    return Ok(empty(reused.unwrap_or(offset).clamp(min, end), true));
                 }
                 // A follower or a deposed leader may lack messages that the client has already seen.
                 self.read_barrier(read.deadline).await?;

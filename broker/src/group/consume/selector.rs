@@ -23,24 +23,13 @@ use super::read::ReadError;
 use super::reservation::{BlockingGuard, PendingRelease, Reservation, SharedReservations};
 use super::skipped::SkippedRetries;
 use crate::state::StateView;
-use crate::state::keys::{GroupRef, ProgressKey};
+use crate::state::keys::{GroupRef, SubscriptionKey};
 
 /// Size of the reservation map at which idle entries are evicted.
 const MAX_IDLE_ENTRIES: usize = 4_096;
 
-/// Identifies one incarnation of a consumer group and one incarnation of a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct SelectorKey {
-    pub group: GroupRef,
-    pub topic_id: u32,
-    pub incarnation: u32,
-}
-
-impl SelectorKey {
-    pub(super) fn queue(self, queue: u32) -> ProgressKey {
-        ProgressKey { group: self.group, queue: QueueId::new(self.topic_id, self.incarnation, queue) }
-    }
-}
+/// Selections are coordinated per subscription.
+pub(super) type SelectorKey = SubscriptionKey;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SelectRequest<'a> {

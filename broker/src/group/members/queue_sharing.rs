@@ -10,9 +10,7 @@ use std::time::Instant;
 
 use mq_protocol::cluster::item_result::Code;
 use mq_protocol::cluster::pull_commit_command::Action;
-use mq_protocol::cluster::{
-    PullCommitCommand, QueueEpoch, QueueLockCommand, QueueMember, QueuePosition, QueueRef,
-};
+use mq_protocol::cluster::{QueueEpoch, QueueLockCommand, QueueMember, QueuePosition, QueueRef};
 use mq_protocol::command;
 use mq_store::{QueueId, Term};
 
@@ -111,19 +109,11 @@ impl SharedTopic<'_> {
         let (valid, invalid): (Vec<&QueuePosition>, Vec<_>) = commits.iter().partition(|commit| {
             commit.queue < self.topic.queues && commit.epoch == Some(self.epoch(reset_index(commit)))
         });
-        let item = |commit: &QueuePosition, action: Action| {
-            let command = PullCommitCommand {
-                group_id: self.group.id,
-                group_incarnation: self.group.incarnation,
-                queue: Some(self.queue_ref(commit.queue)),
-                offset: commit.offset,
-                reset_index: reset_index(commit),
-                action: action as i32,
-            };
-            encode_command(command::PULL_COMMIT, &command)
+        let consumer = &self.broker.open()?.consumer;
+        let item = |commit: &QueuePosition, action| {
+            consumer.pull_commit_item(self.key(commit.queue), (reset_index(commit), commit.offset), action)
         };
         // A commit that names the last reset shows that its consumer has followed it.
-        let consumer = &self.broker.open()?.consumer;
         let fenced = valid
             .iter()
             .filter(|commit| consumer.cursor(self.key(commit.queue)).is_some_and(|cursor| cursor.fenced));
@@ -172,17 +162,12 @@ impl SharedTopic<'_> {
             let key = self.key(queue);
             let cursor = open.consumer.cursor(key);
             let offset = match cursor {
-                Some(cursor) => Some(cursor.offset),
-                None if self.group.from_latest => {
-                    let finding = open.consumer.initial_offset(Some(self.group), key.queue);
-                    let found = tokio::time::timeout_at(self.deadline.into(), finding).await;
-                    found.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset query" }))?
-                }
-                None => None,
+                Some(cursor) => cursor.offset,
+                None => open.consumer.start(key, self.deadline).await?,
             };
             positions.push(QueuePosition {
                 queue,
-                offset: offset.unwrap_or_else(|| open.view.queue_range(key.queue).0),
+                offset,
                 epoch: Some(self.epoch(cursor.unwrap_or_default().reset_index)),
                 committed: cursor.is_some(),
             });
@@ -191,7 +176,10 @@ impl SharedTopic<'_> {
     }
 
     fn epoch(&self, reset_index: u64) -> QueueEpoch {
-        QueueEpoch { topic_id: self.topic.id, topic_incarnation: self.topic.incarnation, reset_index }
+        // After a recovery, clients must discard their positions as they do for a topic that was created again.
+        let recovery = self.broker.open().ok().and_then(|open| open.view.recovery());
+        let salt = recovery.map_or(0, |recovery| (recovery.term ^ recovery.term >> 32) as u32);
+        QueueEpoch { topic_id: self.topic.id, topic_incarnation: self.topic.incarnation ^ salt, reset_index }
     }
 
     fn key(&self, queue: u32) -> ProgressKey {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use mq_protocol::cluster::{RetentionCommand, RetentionResult, TimeCommand};
 use mq_protocol::command;
 use mq_store::{LogOffset, Term};
@@ -32,13 +33,24 @@ pub struct PurgeResult {
     pub bound: RetentionResult,
 }
 
+/// The subscriptions that other broker groups have recorded.
+pub(crate) trait SubscriptionSource: Send + Sync {
+    /// Records them in `group`, leaving a part of the time to the caller. Returns false if some may be missing.
+    fn synchronize<'a>(
+        &'a self,
+        group: &'a BrokerGroup,
+        term: Term,
+        deadline: Instant,
+    ) -> BoxFuture<'a, bool>;
+}
+
 /// Applies the retention policy to the groups that this node leads.
-#[derive(Debug)]
 pub(crate) struct Retention {
     /// This node's settings, which those stored in a broker group override.
     pub settings: RetentionSection,
     pub disk: DiskSection,
     pub members: Arc<MemberMonitor>,
+    pub subscriptions: Arc<dyn SubscriptionSource>,
 }
 
 /// Returns the settings that were changed at run time, as far as this member has applied them.
@@ -114,20 +126,31 @@ impl Retention {
         let used = self.settings_of(group)?;
         let input = self.input(group, &used, &view, segments);
         let (due_time, log_end) = (input.due_time, input.log_end);
-        let (settings, disk, state) = (used.clone(), self.disk.clone(), view.clone());
-        let decision = blocking(move || {
-            let mut failure = None;
-            let mut settled = |floor| {
-                state.settled_below(floor).unwrap_or_else(|error| {
-                    failure = Some(error);
-                    false
-                })
-            };
-            let decision = decide(&settings, &disk, &input, options, &mut settled);
-            let decision = decision.map(|(count, reason)| (input.segments[..count].to_vec(), reason));
-            failure.map_or(Ok(decision), Err)
-        });
-        let Some((segments, reason)) = decision.await? else { return Ok(unchanged(&view)) };
+        let decision = |knows_subscriptions: bool| {
+            let (settings, disk, state, input) =
+                (used.clone(), self.disk.clone(), view.clone(), input.clone());
+            blocking(move || {
+                let mut failure = None;
+                let mut settled = |floor| {
+                    knows_subscriptions
+                        && state.settled_below(floor).unwrap_or_else(|error| {
+                            failure = Some(error);
+                            false
+                        })
+                };
+                let decision = decide(&settings, &disk, &input, options, &mut settled);
+                let decision = decision.map(|(count, reason)| (input.segments[..count].to_vec(), reason));
+                failure.map_or(Ok(decision), Err)
+            })
+        };
+        if decision(true).await?.is_none() {
+            return Ok(unchanged(&view));
+        }
+        // A subscription that only another broker group has recorded protects messages too, or must count their loss.
+        let knows_subscriptions = self.subscriptions.synchronize(group, term, deadline).await;
+        let Some((segments, reason)) = decision(knows_subscriptions).await? else {
+            return Ok(unchanged(&view));
+        };
         let count = unpin(group, term, &segments, log_end, deadline).await?;
         let Some(&last) = segments[..count].last() else { return Ok(unchanged(&view)) };
         // Relocation takes time, during which retention may have been raised.

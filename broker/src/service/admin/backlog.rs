@@ -10,6 +10,7 @@ use mq_store::{QueueId, StoreError};
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
 use crate::model::{BrokerError, MessageType, RequestContext, Result};
+use crate::state::keys::SubscriptionKey;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::ScheduleView;
 use crate::state::{StateView, Topic};
@@ -101,11 +102,11 @@ type Progress = BTreeMap<u32, BTreeMap<u32, (u64, u64)>>;
 
 /// Returns the progress in each topic, by its id and incarnation.
 fn consumed(view: &StateView) -> BTreeMap<(u32, u32), Progress> {
-    let cursors = view.shared().deliveries.lock().cursors();
-    let mut topics = BTreeMap::<_, Progress>::new();
-    for (key, cursor, unsettled) in cursors {
-        let topic = topics.entry((key.queue.topic_id, key.queue.incarnation)).or_default();
-        topic.entry(key.group.id).or_default().insert(key.queue.queue, (cursor, unsettled));
+    let (shared, mut topics) = (view.shared(), BTreeMap::<_, Progress>::new());
+    for (group, topic, _) in view.subscriptions().into_iter().filter(|(.., state)| !state.ended) {
+        let (key, deliveries) = (SubscriptionKey::new(&group, &topic), shared.deliveries.lock());
+        let queues = (0..topic.queues).map(|queue| (queue, deliveries.position(&key.queue(queue))));
+        topics.entry((topic.id, topic.incarnation)).or_default().insert(group.id, queues.collect());
     }
     topics
 }

@@ -173,6 +173,6 @@ async fn reset_offset(
         None => return Err(BadRequest("a store time or an offset to reset to is required".into()).into()),
     };
     let names = (&name, &resource(&request.namespace, &request.topic));
-    let queues = service.reset_offsets(group, names, request.queue, to, term, deadline).await?;
-    Ok(ResetOffsetResponse { result: Some(ok(true)), queues })
+    let response = service.reset_offsets(group, names, request.queue, to, term, deadline).await?;
+    Ok(ResetOffsetResponse { result: Some(ok(true)), ..response })
 }

@@ -8,12 +8,12 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
 
 use super::AdminService;
-use crate::group::consume::read::first_from;
-use crate::group::consume::{ResetTo, Subscription};
-use crate::group::{BrokerGroup, OpenState};
+use crate::group::BrokerGroup;
+use crate::group::consume::{ResetTo, Subscription, start_offset};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{BrokerError, Result, resource};
 use crate::service::clients::Client;
+use crate::service::subscriptions::Coverage;
 use crate::service::validate;
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{Shared, StateView, SubscriptionGroup, Topic};
@@ -49,12 +49,12 @@ pub(crate) struct QueueProgress {
 }
 
 impl AdminService {
-    /// Returns the topics in which each consumer group has an offset or a clustering remoting subscription.
+    /// Returns the topics that each consumer group, or one of its clustering members, subscribes to.
     pub(crate) fn consumed_topics(&self, view: &StateView) -> BTreeMap<u32, BTreeSet<u32>> {
-        let keys = view.shared().deliveries.lock().keys();
+        let subscriptions = view.shared().deliveries.lock().subscriptions();
         let mut topics = BTreeMap::<_, BTreeSet<_>>::new();
-        for key in keys {
-            topics.entry(key.group.id).or_default().insert(key.queue.topic_id);
+        for (key, _) in subscriptions.into_iter().filter(|(_, state)| !state.ended) {
+            topics.entry(key.group.id).or_default().insert(key.topic_id);
         }
         for consumer in view.groups() {
             for member in view.members(&consumer).iter().filter(|member| !member.registration.broadcasting) {
@@ -66,25 +66,15 @@ impl AdminService {
         topics
     }
 
-    /// Like [`Self::consumed_topics`], with the topics in which a consumer group has only had empty receives.
-    pub(crate) fn topics_with_lag(&self, open: &OpenState) -> BTreeMap<u32, BTreeSet<u32>> {
-        let mut topics = self.consumed_topics(&open.view);
-        for (consumer, topic) in open.consumer.polled_subscriptions() {
-            topics.entry(consumer).or_default().insert(topic);
-        }
-        topics
-    }
-
-    /// Returns the consumer groups that have an offset in a topic, or a consumer that subscribes to it.
+    /// Returns the consumer groups that subscribe to a topic, or have a consumer of it.
     pub(crate) fn consumer_groups_of(&self, view: &StateView, topic: &str) -> BTreeSet<String> {
-        let (id, keys) =
-            (view.topic("", topic).map(|topic| topic.id), view.shared().deliveries.lock().keys());
-        let with_offsets: BTreeSet<_> =
-            keys.iter().filter(|key| Some(key.queue.topic_id) == id).map(|key| key.group.id).collect();
+        let known = view.topic("", topic);
+        let subscribes = |group: &SubscriptionGroup| {
+            known.as_ref().and_then(|topic| view.subscription(group, topic)).is_some_and(|state| !state.ended)
+        };
         let mut groups = view.groups();
         groups.retain(|group| {
-            group.namespace.is_empty()
-                && (with_offsets.contains(&group.id) || view.subscriber(group, "", topic).is_some())
+            group.namespace.is_empty() && (subscribes(group) || view.subscriber(group, "", topic).is_some())
         });
         let mut names: BTreeSet<_> = groups.iter().map(|group| group.name.clone()).collect();
         self.visit_grpc_consumers(|client| {
@@ -195,6 +185,7 @@ impl AdminService {
                 continue;
             }
             self.broker.require_consumer_group(group, &name, &topic, term, deadline).await?;
+            self.broker.subscribe(group, (&name, &topic), Coverage::FirstRequest, term, deadline).await?;
             let subscription =
                 Subscription { namespace: "", group_namespace: "", group: to, topic: &topic.name };
             let reset = |(queue, progress): (u32, QueueProgress)| {
@@ -222,8 +213,8 @@ fn queue_progress(view: &StateView, selection: &Selection, queue: u32) -> Result
     let has_offset = known.is_some();
     let (settled, delivered) = match (known, consumer) {
         (Some(known), _) => known,
-        (None, Some(consumer)) if consumer.from_latest => {
-            let start = first_from(view, queue, consumer.created_at)?;
+        (None, Some(consumer)) => {
+            let start = start_offset(view, consumer, queue)?;
             (start, start)
         }
         (None, _) => (min, min),

@@ -59,6 +59,9 @@ impl AdminService {
             ..TopicCommand::default()
         };
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
+            if let Some(topic) = group.topic(&command.namespace, &command.name) {
+                self.broker.offer_all(&group, &topic, deadline).await?;
+            }
             admin_result(&group.put_topic(command, term, deadline).await?, &command.name)
         });
         result.await

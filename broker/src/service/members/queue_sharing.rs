@@ -8,6 +8,7 @@ use crate::group::BrokerGroup;
 use crate::group::members::queue_sharing::SharedTopic;
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Resource, Result, resource};
 use crate::service::routing::lookup;
+use crate::service::subscriptions::Coverage;
 use crate::service::{BrokerService, serve, validate};
 use crate::state::{MAX_QUEUES, READ};
 
@@ -44,6 +45,9 @@ impl BrokerService {
         let deadline = self.commit_by(cx);
         let topic = broker.require_topic(lookup(topic_name, false, term, deadline)).await?;
         self.require_consumer_group(broker, group_name, &topic, term, deadline).await?;
+        if request.subscribe || request.member.is_some() || !request.commits.is_empty() {
+            self.subscribe(broker, (group_name, &topic), Coverage::Oldest, term, deadline).await?;
+        }
         let group = broker.subscription_group(&group_name.namespace, &group_name.name);
         let group = group.ok_or_else(|| BrokerError::UnknownGroup { group: group_name.name.clone() })?;
         let shared = SharedTopic { broker, group: &group, topic: &topic, term, deadline };

@@ -64,10 +64,8 @@ pub(super) fn subscriptions(admin: &AdminService) -> Vec<Subscription> {
         [&consumer.namespace, &consumer.name, &topic.namespace, &topic.name]
     }
     let mut all = Vec::new();
-    for open @ OpenState { view, .. } in
-        admin.broker.cluster.groups.iter().filter_map(|group| group.open().ok())
-    {
-        for (consumer, topics) in admin.topics_with_lag(open) {
+    for OpenState { view, .. } in admin.broker.cluster.groups.iter().filter_map(|group| group.open().ok()) {
+        for (consumer, topics) in admin.consumed_topics(view) {
             let Some(consumer) = view.group_by_id(consumer) else { continue };
             let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
             all.extend(topics.map(|topic| (Arc::clone(&consumer), topic)));

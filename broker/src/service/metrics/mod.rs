@@ -134,6 +134,13 @@ struct SubscriptionLabel {
     consumer_group: String,
 }
 
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+struct SkipLabel {
+    reason: &'static str,
+    #[prometheus(flatten)]
+    subscription: SubscriptionLabel,
+}
+
 fn size_histogram() -> Histogram {
     Histogram::new([1_024.0, 4_096.0, 524_288.0, 1_048_576.0, 2_097_152.0, 4_194_304.0])
 }
@@ -230,6 +237,8 @@ define_metrics! {
             "Transactions that expired after their last check",
         skipped: Family<SubscriptionLabel, Gauge> = "raftmq_skipped_messages",
             "Messages purged by retention before the consumer group received them",
+        skipped_by_reason: Family<SkipLabel, Gauge> = "raftmq_consumer_skipped_messages",
+            "Messages that a consumer group has passed without acknowledging them, by reason: retention, reset or restore",
         filters: Family<SubscriptionLabel, Gauge> = "raftmq_contradicting_filters",
             "Distinct filters that the members of a consumer group use for a topic, if more than one",
         term: GroupGauge = "raftmq_term", "Current Raft term",

@@ -7,8 +7,8 @@ use mq_runtime::clock::SystemClock;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{
-    BrokerGroupLabel, Connection, Flow, LABEL_CHARS_MAX, Metrics, SubscriptionLabel, TransferLabel,
-    UNKNOWN_GROUP, is_serving_leader, label_value, signed,
+    BrokerGroupLabel, Connection, Flow, LABEL_CHARS_MAX, Metrics, SkipLabel, SubscriptionLabel,
+    TransferLabel, UNKNOWN_GROUP, is_serving_leader, label_value, signed,
 };
 use crate::group::{BrokerGroup, Groups};
 use crate::service::clients::Clients;
@@ -50,6 +50,7 @@ impl Metrics {
         let mut existing = Existing::default();
         let mut group_names = FxHashSet::default();
         self.skipped.clear();
+        self.skipped_by_reason.clear();
         self.filters.clear();
         self.snapshot_done.clear();
         self.snapshot_bytes.clear();
@@ -69,6 +70,13 @@ impl Metrics {
                 self.log_floor.get_or_create(&label).set(signed(open.view.floor().offset.0));
                 for (consumer, topic, count) in open.view.skipped() {
                     self.skipped.get_or_create(&subscription(group, &topic, &consumer)).set(signed(count));
+                }
+                for (consumer, topic, counts) in open.view.skip_counts() {
+                    for (reason, count) in counts.by_reason().into_iter().filter(|(_, count)| *count > 0) {
+                        let labels =
+                            SkipLabel { reason, subscription: subscription(group, &topic, &consumer) };
+                        self.skipped_by_reason.get_or_create(&labels).set(signed(count));
+                    }
                 }
                 for conflict in open.consumer.filter_conflicts() {
                     let labels = subscription(group, &conflict.topic, &conflict.group);

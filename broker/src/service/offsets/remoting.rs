@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use mq_protocol::cluster::QueueReset;
-use mq_protocol::cluster::consumer_registration::Style;
+use mq_protocol::cluster::consumer_registration::{Start, Style};
+use mq_protocol::cluster::{ResetOffsetResponse, SubscriptionState};
 use mq_store::Term;
 
 use crate::group::consume::{Mode, ResetTo};
@@ -16,7 +16,10 @@ use crate::model::{
 use crate::service::remoting_pull::GroupQueue;
 use crate::service::routing::lookup;
 use crate::service::settle::subscription;
+use crate::service::subscriptions::{self, Coverage};
 use crate::service::{BrokerService, consumer_group, validate};
+use crate::state::keys::SubscriptionKey;
+use crate::state::{SubscriptionGroup, Topic};
 
 /// How long a reset waits for running consumers to pull, and how often it checks.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,9 +46,11 @@ impl BrokerService {
         }
         // A queue that does not exist yet is empty. An error would make Java 4 start at its end later.
         let Ok(id) = consumer.queue_id(source.name()) else { return Ok(Some(0)) };
-        let group = broker.subscription_group(&source.group.namespace, &source.group.name);
-        let finding = tokio::time::timeout_at(deadline.into(), consumer.initial_offset(group.as_deref(), id));
-        Ok(finding.await.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset query" }))?)
+        // Pull consumers announce the last offset whatever their setting is.
+        let wants_latest = source.subscriber(&broker.open()?.view, &cx.client.id).is_some_and(|member| {
+            (member.registration.style(), member.registration.start()) == (Style::Push, Start::LastOffset)
+        });
+        Ok(consumer.initial_offset(&source.group.name, id, wants_latest, deadline).await?)
     }
 
     /// Stores a group's offset in a queue. Unless the client awaits the response, a higher offset shares a proposal with others.
@@ -68,12 +73,18 @@ impl BrokerService {
         let pusher = source
             .subscriber(&open.view, &cx.client.id)
             .filter(|member| member.registration.style() == Style::Push && !member.registration.broadcasting);
+        self.subscribe(broker, (group, &known), Coverage::FirstRequest, term, deadline).await?;
+        if !is_awaited {
+            source.correct_start(consumer, offset, pusher.is_some(), deadline).await?;
+        }
         let lower_than = consumer.latest_commit(key).filter(|latest| offset < *latest);
         let rejected = |reason: String| {
             let text = format!("offset {offset} of consumer group {:?} was not stored: {reason}", group.name);
             Err(Error::new(ErrorCode::PreconditionFailed, text))
         };
         match (&pusher, lower_than) {
+            // A lite pull consumer repeats its old offset until the application has polled another message.
+            _ if !is_awaited && consumer.is_outdated_commit(key, offset) => {}
             (Some(_), Some(latest)) => {
                 return rejected(format!("its push consumers are at {latest}; reset the offset instead"));
             }
@@ -93,7 +104,7 @@ impl BrokerService {
         to: ResetTo,
         term: Term,
         deadline: Instant,
-    ) -> Result<Vec<QueueReset>> {
+    ) -> Result<ResetOffsetResponse> {
         // Otherwise a consumer group that has not been used here yet would later start at the oldest message.
         if !broker.has_subscription_group(group, deadline).await?
             && broker.topic(&topic.namespace, &topic.name).is_some()
@@ -106,6 +117,20 @@ impl BrokerService {
             consumer_group::create(broker, group, search, term, deadline).await?;
         }
         let open = broker.open()?;
+        let mut unfenced_consumers = Vec::new();
+        if let Some(found) = open.view.group(&group.namespace, &group.name)
+            && let Some(known) = open.view.topic(&topic.namespace, &topic.name)
+        {
+            unfenced_consumers = unfenced(open, &found, &known);
+            let members = open.view.members(&found);
+            if members.is_empty() || members.iter().any(|member| !member.registration.broadcasting) {
+                self.subscribe(broker, (group, &known), Coverage::FirstRequest, term, deadline).await?;
+            } else if open.view.subscription(&found, &known).is_none() {
+                // Nobody will move the cursors of a broadcasting group, so they must not imply a subscription.
+                let ended = SubscriptionState { ended: true, ..SubscriptionState::default() };
+                subscriptions::record(broker, (&found, &known), ended, term, deadline).await?;
+            }
+        }
         let queues = open.consumer.reset(subscription(group, topic), queue, to, deadline).await?;
         let reset = OffsetsReset {
             topic: topic.name.clone(),
@@ -118,7 +143,10 @@ impl BrokerService {
         };
         let notifying = self.notify_reset(&broker.name, open, (group, topic), reset);
         let _ = tokio::time::timeout_at(deadline.into(), notifying).await;
-        Ok(queues)
+        if !unfenced_consumers.is_empty() {
+            tracing::warn!(group = broker.name, consumer_group = group.name, topic = topic.name, consumers = ?unfenced_consumers, "running pull consumers can undo the offset reset");
+        }
+        Ok(ResetOffsetResponse { result: None, queues, unfenced_consumers })
     }
 
     /// Tells the push consumers that the fence does not reach: broadcast consumers, and those that have stopped pulling
@@ -157,4 +185,17 @@ impl BrokerService {
         let requests: Vec<_> = requests.collect();
         join_all(requests.into_iter().map(|request| self.push(request))).await;
     }
+}
+
+/// Returns the running consumers that keep their own position. They ignore the notice of a reset.
+fn unfenced(open: &OpenState, group: &SubscriptionGroup, topic: &Topic) -> Vec<String> {
+    let mut names = open.consumer.independent_consumers(SubscriptionKey::new(group, topic));
+    let members = open.view.members(group).into_iter().filter(|member| {
+        // A pull consumer need not subscribe.
+        let may_read =
+            member.registration.subscriptions.is_empty() || member.subscription(&topic.name).is_some();
+        member.registration.style() == Style::Pull && may_read
+    });
+    names.extend(members.map(|member| member.client_id.clone()));
+    names.into_iter().collect()
 }

@@ -91,9 +91,7 @@ impl Deliveries {
                 self.insert_waiting(key, position, message_group);
                 batch.put(IN_FLIGHT, &key.with_offset(position), &message_group.to_be_bytes());
             }
-            self.update_cursor(key, batch, |progress| {
-                (progress.cursor, progress.fenced) = (command.next_cursor, false)
-            });
+            self.update_cursor(key, batch, |progress| progress.confirm(command.next_cursor));
         }
         for &identified in grouping.identified {
             changed |= self.identify(key, identified, batch);

@@ -1,13 +1,21 @@
 //! The progress of one consumer group in one queue.
 //!
 //! A value of family `cursors` is the cursor, u64. After a reset at feature level 4, the log index of that reset follows,
-//! u64, and whether the cursor is still fenced, u8.
+//! u64, and whether the cursor is still fenced, u8. From level 8, [`Moved`] may follow, u8.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{InFlight, MessageGroups, NO_MESSAGE_GROUP};
 use crate::state::keys::KeyReader;
+
+/// What has set a cursor without its consumers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Moved {
+    ByReset = 0,
+    /// A restore or forced recovery.
+    ByRecovery = 1,
+}
 
 /// The cursor and the unsettled offsets below it.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -17,6 +25,8 @@ pub(crate) struct Progress {
     pub reset_index: u64,
     /// No consumer has followed the last reset yet, so commits of remoting consumers are void.
     pub fenced: bool,
+    /// Outlasts the fence until a consumer moves the cursor. A consumer may follow with its pulls and still commit its old offset.
+    pub moved: Option<Moved>,
     pub in_flight: BTreeMap<u64, InFlight>,
     /// (invisible end, queue offset) of each in-flight delivery.
     pub due: BTreeSet<(u64, u64)>,
@@ -35,6 +45,7 @@ impl Progress {
         if self.reset_index != 0 {
             value.extend_from_slice(&self.reset_index.to_be_bytes());
             value.push(self.fenced.into());
+            value.extend(self.moved.map(|moved| moved as u8));
         }
         value
     }
@@ -44,7 +55,13 @@ impl Progress {
         let cursor = reader.u64()?;
         let (reset_index, fenced) =
             if reader.rest().is_empty() { (0, false) } else { (reader.u64()?, reader.u8()? != 0) };
-        Some(Self { cursor, reset_index, fenced, ..Self::default() })
+        let moved = reader.u8().map(|moved| if moved == 0 { Moved::ByReset } else { Moved::ByRecovery });
+        Some(Self { cursor, reset_index, fenced, moved, ..Self::default() })
+    }
+
+    /// Sets the cursor on behalf of a consumer, which has therefore followed the last reset.
+    pub(super) fn confirm(&mut self, cursor: u64) {
+        (self.cursor, self.fenced, self.moved) = (cursor, false, None);
     }
 
     /// Returns whether a delivery without a known message group is in flight. In an ordered group it blocks

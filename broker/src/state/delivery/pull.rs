@@ -1,21 +1,84 @@
-//! The cursor as the offset of remoting consumers, and the fence that protects a reset from them.
+//! The cursor as the offset of remoting consumers, and the fence that protects a reset or a recovery from them.
 //!
 //! Invariant: a commit takes effect only if the cursor is not fenced and was not reset since the leader accepted it.
 
 use mq_protocol::cluster::pull_commit_command::Action;
-use mq_protocol::cluster::{PullCommitCommand, item_result::Code};
-use mq_store::WriteBatch;
+use mq_protocol::cluster::{OffsetRange, PullCommitCommand, item_result::Code};
+use mq_store::{LogOffset, State, WriteBatch};
 
-use super::Deliveries;
-use crate::state::keys::ProgressKey;
+use super::{Deliveries, Moved, SkipReason};
+use crate::state::keys::{CorruptState, KeyReader, META, ProgressKey, RECOVERY};
+use crate::state::types::{FrameHead, MachineError};
+
+/// The last restore or forced recovery. Messages from `offset` on may have the queue offsets of lost ones.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Recovery {
+    pub term: u64,
+    pub offset: LogOffset,
+}
+
+impl Recovery {
+    pub(super) fn load(state: &dyn State) -> Result<Option<Self>, MachineError> {
+        let Some(value) = state.get(META, RECOVERY)? else { return Ok(None) };
+        let mut reader = KeyReader(&value);
+        let (term, offset) = reader.u64().zip(reader.u64()).ok_or(CorruptState::new(META))?;
+        Ok(Some(Self { term, offset: LogOffset(offset) }))
+    }
+}
 
 impl Deliveries {
-    /// Sets the cursor like [`Self::set_cursor`] and fences it. `index` is the log index of the command.
-    pub(crate) fn reset(&mut self, key: ProgressKey, offset: u64, index: u64, batch: &mut WriteBatch) {
-        self.settle_below(key, u64::MAX, batch);
+    /// Sets the cursor like [`Self::set_cursor`], fences it, and counts the messages from the queue's minimum `min` on that
+    /// it skips. `index` is the log index of the command.
+    pub(crate) fn reset(
+        &mut self,
+        key: ProgressKey,
+        (min, offset): (u64, u64),
+        index: u64,
+        batch: &mut WriteBatch,
+    ) {
+        let skipped = self.owed(key, Some(min..offset));
+        self.skips.add(key, &skipped, SkipReason::Reset, batch);
+        self.set_cursor(key, offset, batch);
+        let moved = self.records_subscriptions.then_some(Moved::ByReset);
         self.update_cursor(key, batch, |progress| {
-            (progress.cursor, progress.reset_index, progress.fenced) = (offset, index, true);
+            (progress.reset_index, progress.fenced, progress.moved) = (index, true, moved);
         });
+    }
+
+    pub(crate) fn recovery(&self) -> Option<Recovery> {
+        self.recovery
+    }
+
+    /// Applies the first frame after a restore or forced recovery: fences every cursor where it is.
+    pub(crate) fn recover(&mut self, term: u64, head: FrameHead, batch: &mut WriteBatch) {
+        if !self.records_subscriptions {
+            return;
+        }
+        self.recovery = Some(Recovery { term, offset: head.offset });
+        batch.put(META, RECOVERY, [term, head.offset.0].map(u64::to_be_bytes).as_flattened());
+        for key in self.keys() {
+            self.update_cursor(key, batch, |progress| {
+                (progress.reset_index, progress.fenced, progress.moved) =
+                    (head.index, true, Some(Moved::ByRecovery));
+            });
+        }
+    }
+
+    /// Counts the unread messages that a commit is about to pass. `passed` is the queue's minimum and the new offset.
+    pub(crate) fn skip_unread(
+        &mut self,
+        key: ProgressKey,
+        unread: &[OffsetRange],
+        passed: (u64, u64),
+        batch: &mut WriteBatch,
+    ) {
+        let skipped =
+            self.owed(key, unread.iter().map(|range| range.start.max(passed.0)..range.end.min(passed.1)));
+        let reason = match self.queues.get(&key).and_then(|progress| progress.moved) {
+            Some(Moved::ByRecovery) => SkipReason::Restore,
+            _ => SkipReason::Reset,
+        };
+        self.skips.add(key, &skipped, reason, batch);
     }
 
     /// Applies a remoting consumer's commit. `(min, next)` is the queue's range.
@@ -23,6 +86,7 @@ impl Deliveries {
         &mut self,
         key: ProgressKey,
         command: &PullCommitCommand,
+        unread: &[OffsetRange],
         (min, next): (u64, u64),
         batch: &mut WriteBatch,
     ) -> Result<(), Code> {
@@ -42,8 +106,13 @@ impl Deliveries {
             Action::Raise if lowers => {}
             // Deliveries above the offset stay, so that a return to POP repeats no acknowledged message.
             Action::Set | Action::Raise => {
+                self.skip_unread(key, unread, (min, offset), batch);
                 self.settle_below(key, offset, batch);
-                self.update_cursor(key, batch, |progress| progress.cursor = progress.cursor.max(offset));
+                self.update_cursor(key, batch, |progress| {
+                    if offset > progress.cursor {
+                        progress.confirm(offset);
+                    }
+                });
             }
         }
         Ok(())

@@ -1,8 +1,9 @@
-//! Applies consumer commands: deliver, ack, change invisible duration, client termination, commits and resets.
+//! Applies consumer commands: subscribe, deliver, ack, change invisible duration, client termination, commits and resets.
 
 use mq_protocol::cluster::{
     AckCommand, AckResult, ChangeInvisibleCommand, ClientGoneCommand, CommitOffsetCommand, DeliverCommand,
-    ItemResult, PullCommitCommand, QueueRef, item_result::Code,
+    ItemResult, OffsetRange, PullCommitCommand, QueueRef, SkippingCommitCommand, SubscriptionCommand,
+    item_result::Code, skipping_commit_command::Commit,
 };
 use mq_store::{QueueId, WriteBatch};
 
@@ -111,11 +112,14 @@ impl Machine {
     pub(super) fn commit_offset(
         &mut self,
         command: &CommitOffsetCommand,
+        unread: &[OffsetRange],
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
-        let (key, offset) = self.new_cursor(command)?;
-        self.deliveries.lock().set_cursor(key, offset, batch);
+        let (key, min, offset) = self.new_cursor(command)?;
+        let mut deliveries = self.deliveries.lock();
+        deliveries.skip_unread(key, unread, (min, offset), batch);
+        deliveries.set_cursor(key, offset, batch);
         effects.wake.insert(key.queue.topic_id);
         Ok(ItemResult::default())
     }
@@ -127,27 +131,55 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
-        let (key, offset) = self.new_cursor(command)?;
-        self.deliveries.lock().reset(key, offset, at.index, batch);
+        let (key, min, offset) = self.new_cursor(command)?;
+        self.deliveries.lock().reset(key, (min, offset), at.index, batch);
         effects.wake.insert(key.queue.topic_id);
         Ok(ItemResult::default())
     }
 
-    /// Resolves the cursor that a command sets, and raises its offset to the queue's minimum.
-    fn new_cursor(&self, command: &CommitOffsetCommand) -> Result<(ProgressKey, u64), Code> {
+    /// Returns the cursor that a command sets, the queue's minimum, and the offset, raised to that minimum.
+    fn new_cursor(&self, command: &CommitOffsetCommand) -> Result<(ProgressKey, u64, u64), Code> {
         let key = self.progress_key(command.group_id, command.group_incarnation, command.queue)?;
         let (min, next) = self.topics.range(key.queue).unwrap_or_default();
-        if command.offset > next { Err(Code::OffsetAboveEnd) } else { Ok((key, command.offset.max(min))) }
+        if command.offset > next {
+            Err(Code::OffsetAboveEnd)
+        } else {
+            Ok((key, min, command.offset.max(min)))
+        }
     }
 
     pub(super) fn pull_commit(
         &mut self,
         command: &PullCommitCommand,
+        unread: &[OffsetRange],
         batch: &mut WriteBatch,
     ) -> Result<ItemResult, Code> {
         let key = self.progress_key(command.group_id, command.group_incarnation, command.queue)?;
         let range = self.topics.range(key.queue).unwrap_or_default();
-        self.deliveries.lock().pull_commit(key, command, range, batch)?;
+        self.deliveries.lock().pull_commit(key, command, unread, range, batch)?;
+        Ok(ItemResult::default())
+    }
+
+    pub(super) fn skipping_commit(
+        &mut self,
+        command: &SkippingCommitCommand,
+        batch: &mut WriteBatch,
+        effects: &mut Effects,
+    ) -> Result<ItemResult, Code> {
+        match command.commit.as_ref().ok_or(Code::Invalid)? {
+            Commit::Set(commit) => self.commit_offset(commit, &command.unread, batch, effects),
+            Commit::Pulled(commit) => self.pull_commit(commit, &command.unread, batch),
+        }
+    }
+
+    pub(super) fn subscribe(
+        &mut self,
+        command: SubscriptionCommand,
+        batch: &mut WriteBatch,
+    ) -> Result<ItemResult, Code> {
+        let queue = QueueRef { topic_id: command.topic_id, incarnation: command.topic_incarnation, queue: 0 };
+        let key = self.progress_key(command.group_id, command.group_incarnation, Some(queue))?;
+        self.deliveries.lock().subscribe(key.subscription(), command, batch);
         Ok(ItemResult::default())
     }
 }

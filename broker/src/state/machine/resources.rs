@@ -5,6 +5,7 @@ use mq_protocol::cluster::{
     item_result::Code,
 };
 use mq_protocol::message::Relocation;
+use mq_protocol::names::resource_key;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::seeded::{self, Bug};
 use mq_store::{LogOffset, WriteBatch};
@@ -48,7 +49,6 @@ impl Machine {
                 self.redriven.write().forget(|queue, _| queue.topic_id == topic.id, batch);
                 self.dedup.remove_topic(topic.id, batch);
                 self.locks.forget(|key| key.queue.topic_id == topic.id, batch);
-                self.retained.write().forget(|_, topic_id| topic_id == topic.id, batch);
                 self.catalog.write().remove_topic(&topic, head.index);
             }
         }
@@ -58,10 +58,10 @@ impl Machine {
     pub(super) fn group(
         &mut self,
         command: &SubscriptionGroupCommand,
-        offset: LogOffset,
+        head: FrameHead,
         batch: &mut WriteBatch,
     ) -> ItemResult {
-        let (result, changed) = match self.groups.command(command, offset, batch) {
+        let (result, changed) = match self.groups.command(command, head.offset, batch) {
             Ok(done) => done,
             Err((code, detail)) => return rejected(code, detail),
         };
@@ -77,7 +77,8 @@ impl Machine {
                 self.deliveries.lock().remove_group(group_ref, batch);
                 self.members.write().remove_group(group_ref, batch);
                 self.locks.forget(|key| key.group == group_ref, batch);
-                self.retained.write().forget(|group, _| group == group_ref, batch);
+                let name = resource_key(&group.namespace, &group.name);
+                self.deliveries.lock().record_group_deletion(name, head.store_time, batch);
                 self.catalog.write().remove_group(&group);
             }
         }

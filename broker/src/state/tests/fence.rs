@@ -81,7 +81,7 @@ fn commit_settles_only_the_deliveries_below_it() {
     let index = fixture.apply_one(item(command::DELIVER, &deliver(0, 4, &[0, 1, 2, 3], &[]))).index;
     fixture.apply_one(ack(&[(1, index), (3, index)]));
     assert_eq!(step(fixture, commit(Raise, 1, 0)), (Code::Ok, 2, false));
-    assert_eq!(fixture.machine.deliveries.lock().cursors(), [(KEY, 4, 1)]);
+    assert_eq!(fixture.machine.deliveries.lock().position(&KEY), (4, 1));
     assert_eq!(step(fixture, commit(Set, 5, 0)), (Code::Ok, 5, false));
     assert_eq!(fixture.machine.deliveries.lock().total(), 0);
 }

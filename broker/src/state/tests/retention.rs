@@ -120,7 +120,9 @@ fn groups_resume_at_the_oldest_remaining_message() {
     assert_eq!(raise(&mut fixture, 10), [], "not counted twice");
     assert_eq!(raise(&mut fixture, 12), [Skipped { group: GROUP, topic_id: 1, count: 2 }]);
     fixture.restart();
-    let totals: Vec<_> = fixture.machine.retained.read().skipped().collect();
+    let counts = fixture.machine.deliveries.lock().skips().counts().clone();
+    let totals: Vec<_> =
+        counts.iter().map(|(key, counts)| (key.group, key.topic_id, counts.retention)).collect();
     assert_eq!(totals, [(GROUP, 1, 9)], "the total is persisted");
     assert_eq!(fixture.machine.topics().range(queue_id(0)), Some((12, 20)));
     assert_eq!(cursor(&fixture, 0), Some(12));
@@ -137,9 +139,9 @@ fn unread_queues_count_as_skipped_only_for_consuming_groups() {
     assert_eq!(raise(&mut fixture, 4), [Skipped { group: GROUP, topic_id: 1, count: 4 }]);
     assert_eq!((cursor(&fixture, 0), cursor(&fixture, 1)), (Some(4), Some(1)));
     assert_eq!(fixture.apply_one(delete_group("g")).code(), Code::Ok);
-    assert_eq!(fixture.machine.retained.read().skipped().count(), 0, "deleted with the group");
+    assert_eq!(fixture.machine.deliveries.lock().skips().counts().len(), 0, "deleted with the group");
     fixture.restart();
-    assert_eq!(fixture.machine.retained.read().skipped().count(), 0);
+    assert_eq!(fixture.machine.deliveries.lock().skips().counts().len(), 0);
 }
 
 /// Messages stored before a from-latest group was created are neither lost by it nor delivered to it.
@@ -178,10 +180,11 @@ fn settled_offset_is_the_minimum_over_consuming_groups() {
     let mut fixture = Fixture::with_topic_and_group();
     fixture.send(10, 0);
     let settled = |fixture: &Fixture| {
-        let settled = fixture.machine.deliveries.lock().settled();
-        [0, 1].map(|queue| settled.below((1, 1), queue))
+        let deliveries = fixture.machine.deliveries.lock();
+        let keys: Vec<_> = deliveries.subscriptions().into_iter().map(|(key, _)| key).collect();
+        [0, 1].map(|queue| deliveries.settled(&keys, queue_id(queue)))
     };
-    assert_eq!(settled(&fixture), [0, 0], "no consumers");
+    assert_eq!(settled(&fixture), [u64::MAX; 2], "no subscription");
     let index = fixture.log.len() as u64;
     fixture.apply_one(item(command::DELIVER, &deliver(0, 8, &[3, 5], &[])));
     assert_eq!(settled(&fixture), [3, 0]);

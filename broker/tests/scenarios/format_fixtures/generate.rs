@@ -16,7 +16,7 @@ use mq_runtime::clock::SystemClock;
 use super::archive::{NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, assert_ok, leader_status, wait_for};
 use super::generator::{Generator, HOST, Node, Process};
 use super::phase::{Phase, Tokens};
-use super::{Manifest, SERVER, consumers, level_3, level_4, level_7, pending, read_digests, topics};
+use super::{Manifest, SERVER, consumers, level_3, level_4, level_7, level_8, pending, read_digests, topics};
 use crate::support::{free_ports, message};
 
 /// The retention bound after each phase.
@@ -88,6 +88,9 @@ impl Member {
         }
         if level >= 7 {
             level_7::write(phase).await;
+        }
+        if level >= 8 {
+            level_8::write(phase).await;
         }
         self.pad_log(phase, self.log_end().await.next_multiple_of(SEGMENT_BYTES)).await;
         wait_for("purged segments to be deleted", async || {

@@ -10,6 +10,7 @@ mod pulling;
 mod retries;
 mod routes;
 mod sending;
+mod skipping;
 pub mod support;
 mod transactions;
 mod transport;

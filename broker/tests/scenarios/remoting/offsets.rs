@@ -20,11 +20,11 @@ fn about_queue(code: i32) -> Frame {
     Frame::request(code).with("topic", "t").with("queueId", 0)
 }
 
-fn query(group: &str) -> Frame {
+pub fn query(group: &str) -> Frame {
     about_queue(request::QUERY_CONSUMER_OFFSET).with("consumerGroup", group)
 }
 
-fn commit(offset: i64) -> Frame {
+pub fn commit(offset: i64) -> Frame {
     about_queue(request::UPDATE_CONSUMER_OFFSET).with("consumerGroup", "g").with("commitOffset", offset)
 }
 
@@ -32,13 +32,13 @@ fn committing_pull(offset: u64, commit: u64) -> Frame {
     pull("g", "t", 0, offset, 0).with("sysFlag", 5).with("commitOffset", commit)
 }
 
-fn reset(timestamp: i64, force: bool) -> Frame {
+pub fn reset(timestamp: i64, force: bool) -> Frame {
     let request =
         Frame::request(request::INVOKE_BROKER_TO_RESET_OFFSET).with("topic", "t").with("group", "g");
     request.with("timestamp", timestamp).with("isForce", force)
 }
 
-async fn offset(client: &mut Client, request: Frame) -> u64 {
+pub async fn offset(client: &mut Client, request: Frame) -> u64 {
     ok(client, request).await.number("offset").expect("present")
 }
 
@@ -143,13 +143,11 @@ async fn new_group_starts_as_in_rocketmq() {
         assert_eq!(code(client, request.with("setZeroIfNotFound", false)).await, response::QUERY_NOT_FOUND);
     }
 
-    // Retention waits only for groups with a cursor.
     ok(client, pull("g", "t", 0, 2, 0)).await;
     assert_eq!(applied(&brokers[0]), None, "a pull consumer may read anywhere");
     ok(client, heartbeat("c1", "CLUSTERING", ("TAG", "*", 1))).await;
-    ok(client, pull("g", "t", 0, 1, 0)).await;
-    ok(client, pull("g", "t", 0, 2, 0)).await;
-    assert_eq!(applied(&brokers[0]), Some(1), "a push consumer's first pull is its start");
+    assert_eq!(outcome(client, pull("g", "t", 0, 1, 0)).await, (response::PULL_OFFSET_MOVED, 0));
+    assert_eq!(applied(&brokers[0]), Some(0), "a push consumer starts where its subscription does");
     stop(brokers).await;
 }
 

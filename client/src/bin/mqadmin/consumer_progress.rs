@@ -6,7 +6,7 @@ use clap::Args;
 use clap::builder::{BoolishValueParser, NonEmptyStringValueParser};
 use futures::stream::{self, StreamExt as _};
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::cluster::{GetConsumerProgressRequest, QueueLag};
+use mq_protocol::cluster::{GetConsumerProgressRequest, QueueLag, SkippedMessages};
 use mq_protocol::names::resource_key;
 use serde_json::{Value, json};
 
@@ -44,12 +44,17 @@ struct Queue {
     age_ms: Option<u64>,
 }
 
-/// The queues by consumer group and topic.
+/// The queues by consumer group and topic, and what each broker group reports as skipped for such a pair.
 #[derive(Default)]
-struct Report(BTreeMap<Name, BTreeMap<Name, Vec<Queue>>>);
+struct Report(BTreeMap<Name, BTreeMap<Name, Vec<Queue>>>, BTreeMap<(Name, Name), Vec<SkippedMessages>>);
 
 impl Report {
+    fn skipped(&self, consumer: &Name, topic: &Name) -> SkippedMessages {
+        self.1.get(&(consumer.clone(), topic.clone())).into_iter().flatten().copied().sum()
+    }
+
     fn merge(&mut self, other: Self) {
+        other.1.into_iter().for_each(|(names, skipped)| self.1.entry(names).or_default().extend(skipped));
         for (consumer, topics) in other.0 {
             let known = self.0.entry(consumer).or_default();
             topics.into_iter().for_each(|(topic, queues)| known.entry(topic).or_default().extend(queues));
@@ -105,7 +110,24 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ProgressArguments) 
     } else {
         print_groups(&report)?;
     }
+    if !options.json {
+        print_skipped(&report)?;
+    }
     gaps.check_complete()
+}
+
+pub(crate) fn skipped_json(skipped: SkippedMessages) -> Value {
+    skipped.by_reason().into_iter().collect()
+}
+
+fn print_skipped(report: &Report) -> CliResult {
+    for (consumer, topic) in report.1.keys() {
+        let counts = report.skipped(consumer, topic).by_reason().into_iter().filter(|(_, count)| *count > 0);
+        let counts: Vec<_> = counts.map(|(reason, count)| format!("{count} by {reason}")).collect();
+        let [consumer, topic] = [consumer, topic].map(|(namespace, name)| resource_key(namespace, name));
+        output::line(format!("Skipped for {consumer} in {topic}: {}", counts.join(", ")))?;
+    }
+    Ok(())
 }
 
 async fn collect(options: &GlobalOptions, request: &GetConsumerProgressRequest) -> CliResult<(Report, Gaps)> {
@@ -146,14 +168,19 @@ async fn fetch(admin: &Admin, mut request: GetConsumerProgressRequest) -> Result
     loop {
         let page = admin.get_consumer_progress(request.clone()).await?;
         for consumer in page.consumer_groups {
-            let topics = report.0.entry((consumer.namespace, consumer.name)).or_default();
+            let consumer_name = (consumer.namespace, consumer.name);
+            let topics = report.0.entry(consumer_name.clone()).or_default();
             for topic in consumer.topics {
                 let queues = topic.queues.into_iter().map(|lag| Queue {
                     broker_group: request.group.clone(),
                     age_ms: lag.oldest_store_time.map(|time| page.now.saturating_sub(time)),
                     lag,
                 });
-                topics.insert((topic.namespace, topic.name), queues.collect());
+                let name = (topic.namespace, topic.name);
+                report.1.extend(
+                    topic.skipped.map(|skipped| ((consumer_name.clone(), name.clone()), vec![skipped])),
+                );
+                topics.insert(name, queues.collect());
             }
         }
         if page.next_page_token.is_empty() {
@@ -217,12 +244,14 @@ fn as_json(report: &Report, gaps: &Gaps, with_clients: bool) -> Value {
         }
         Total::of([queue]).added_to(value)
     };
-    let topic = |((namespace, name), queues): (&Name, &Vec<Queue>)| {
+    let topic = |consumer: &Name, (topic @ (namespace, name), queues): (&Name, &Vec<Queue>)| {
+        let skipped = skipped_json(report.skipped(consumer, topic));
         let all: Vec<_> = queues.iter().map(queue).collect();
-        Total::of(queues).added_to(json!({ "namespace": namespace, "topic": name, "queues": all }))
+        Total::of(queues)
+            .added_to(json!({ "namespace": namespace, "topic": name, "queues": all, "skipped": skipped }))
     };
-    let consumers = report.0.iter().map(|((namespace, name), topics)| {
-        let all: Vec<_> = topics.iter().map(topic).collect();
+    let consumers = report.0.iter().map(|(consumer @ (namespace, name), topics)| {
+        let all: Vec<_> = topics.iter().map(|entry| topic(consumer, entry)).collect();
         Total::of(topics.values().flatten())
             .added_to(json!({ "namespace": namespace, "group": name, "topics": all }))
     });
@@ -234,7 +263,7 @@ fn print_queues(report: &Report, with_clients: bool, is_complete: bool) -> CliRe
     let topics = || report.0.values().flatten();
     if topics().next().is_none() {
         return output::line(
-            "The consumer group has not consumed anything. Name a topic with -t to see what awaits it.",
+            "The consumer group has no subscription. Name a topic with -t to see what awaits it.",
         );
     }
     let row = |(namespace, topic): &Name, queue: &Queue| {

@@ -3,10 +3,11 @@
 use clap::Args;
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::explain_message_request::By;
-use mq_protocol::cluster::{ExplainMessageRequest, Explanation};
+use mq_protocol::cluster::{ExplainMessageRequest, Explanation, SkippedMessages};
 use mq_protocol::v2::Code;
 use serde_json::{Value, json};
 
+use crate::consumer_progress::skipped_json;
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::survey::BrokerGroups;
@@ -54,6 +55,8 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
     if survey.found.is_empty() {
         return Err(CliError::not_found(format!("topic {topic:?} does not exist")));
     }
+    let skipped: SkippedMessages =
+        survey.found.iter().filter_map(|(_, response)| response.as_ref().ok()?.skipped).sum();
     let (mut messages, mut more, mut purged) = (Vec::new(), false, false);
     for (group, response) in survey.found {
         let response = response?;
@@ -64,7 +67,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
     if options.json {
         let (all, missing): (Vec<_>, _) = (messages.iter().map(as_json).collect(), survey.gaps.names());
         printable::json(
-            &json!({ "messages": all, "more": more, "purged": purged, "missing_broker_groups": missing }),
+            &json!({ "messages": all, "more": more, "purged": purged, "skipped": skipped_json(skipped), "missing_broker_groups": missing }),
         )?;
     } else {
         print(&messages, more)?;
@@ -74,6 +77,10 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
     }
     survey.gaps.check("the message was not found, but there is no result from")?;
     Err(CliError::not_found(match purged {
+        true if skipped.retention > 0 => format!(
+            "topic {topic:?} has no such message; retention has purged older messages, of which {} count as skipped for {}, and it may be one of them",
+            skipped.retention, arguments.group
+        ),
         true => format!(
             "topic {topic:?} has no such message; retention has purged older messages, and it may be one of them"
         ),
@@ -102,6 +109,7 @@ fn as_json((group, message): &(String, Explanation)) -> Value {
         "ahead": message.ahead,
         "client_id": optional(&message.client_id),
         "blocked_by": optional(&message.blocked_by),
+        "skip_reason": optional(&message.skip_reason),
         "redriven": message.redriven,
     })
 }
@@ -116,6 +124,7 @@ fn print(messages: &[(String, Explanation)], more: bool) -> CliResult {
             ("stored", printable::time(message.store_time)),
             ("place", format!("{} in {group}, queue {}{offset}", message.topic, message.queue)),
             ("state", message.state().as_str_name().to_lowercase().replace('_', " ")),
+            ("skipped", message.skip_reason.clone()),
             ("until", message.until.map(printable::time).unwrap_or_default()),
             ("reason", message.reason.clone()),
         ];

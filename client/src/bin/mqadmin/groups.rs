@@ -14,7 +14,7 @@ use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::resources::{self, CONSUMER_GROUP, Plan, Step, TOPIC};
 use crate::survey::{BrokerGroups, Gaps, Survey};
-use crate::{output, retired, topics, tsv};
+use crate::{output, retired, topics, tsv, unsubscribe};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
@@ -24,6 +24,8 @@ pub(crate) enum GroupCommand {
     List,
     /// Delete a consumer group with its offsets
     Delete(DeleteGroup),
+    /// End a consumer group's subscription to a topic, so that it no longer holds back disk cleaning or a drain
+    Unsubscribe(unsubscribe::Unsubscribe),
 }
 
 #[derive(Debug, Args)]
@@ -84,6 +86,7 @@ pub(crate) async fn run(options: &GlobalOptions, command: GroupCommand) -> CliRe
         GroupCommand::Create(create) => run_create(options, create).await,
         GroupCommand::List => list(options).await,
         GroupCommand::Delete(named) => delete(options, &named).await,
+        GroupCommand::Unsubscribe(arguments) => unsubscribe::run(options, &arguments).await,
     }
 }
 

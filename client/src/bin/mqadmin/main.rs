@@ -43,6 +43,7 @@ mod topics;
 mod transactions;
 mod transfer;
 mod tsv;
+mod unsubscribe;
 mod users;
 mod verify;
 

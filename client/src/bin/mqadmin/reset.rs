@@ -1,19 +1,22 @@
 //! `resetOffsetByTime` and `skipAccumulatedMessage`: reset a consumer group's offsets in a topic.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::ResetOffsetRequest;
 use mq_protocol::cluster::reset_offset_request::To;
 use mq_protocol::v2::Code;
+use mq_runtime::clock::SystemClock;
 use serde_json::json;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::output;
 use crate::queues::only_broker_group;
 use crate::rocketmq::Target;
 use crate::survey::BrokerGroups;
 use crate::time::TimeArgument;
+use crate::{output, printable};
 
 #[derive(Debug, Args)]
 pub(crate) struct ResetOffset {
@@ -30,7 +33,7 @@ pub(crate) struct ResetOffset {
     namespace: String,
     /// `now`, local time (2026-11-29#21:03:11:146), time with an offset (2026-11-29T21:03:11+08:00), or milliseconds or
     /// seconds since 1970; 0 rewinds to the oldest message
-    #[arg(short = 's', long = "timestamp", value_parser = TimeArgument::parse_past, required_unless_present = "offset")]
+    #[arg(short = 's', long = "timestamp", value_parser = TimeArgument::parse, required_unless_present = "offset")]
     timestamp: Option<TimeArgument>,
     /// Reset only this queue
     #[arg(short = 'q', long = "queue")]
@@ -72,6 +75,9 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
     }
     if let Some(time) = arguments.timestamp {
         eprintln!("resetting to {time}");
+        if matches!(time, TimeArgument::Millis(millis) if millis > SystemClock::wall_now_ms()) {
+            output::warning("that time is in the future, so the offsets move to the end of the queues");
+        }
     }
     let to =
         arguments.timestamp.map(|time| To::StoreTime(time.as_millis())).or(arguments.offset.map(To::Offset));
@@ -84,7 +90,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
             queue: arguments.queue,
             to,
         };
-        match admin.reset_offset(request).await {
+        match admin.reset_offset_detailed(request).await {
             // A topic need not be in each broker group, but a consumer group must be reset wherever the topic is.
             Err(AdminError::NotFound(cause)) if cause.code() == Some(Code::ConsumerGroupNotFound as i32) => {
                 Ok(Err(cause))
@@ -94,11 +100,14 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
     };
     let survey = groups.ask(reset).await.for_topic(&groups.admin, namespace, topic).await;
     let (mut rows, mut values, mut unknown_group) = (Vec::new(), Vec::new(), None);
+    let mut unfenced = BTreeSet::new();
     for (broker_group, result) in survey.found {
         if let Err(cause) = &result {
             unknown_group = Some(CliError::not_found(format!("not reset in {broker_group}: {cause}")));
         }
-        for reset in result.unwrap_or_default() {
+        let response = result.unwrap_or_default();
+        unfenced.extend(response.unfenced_consumers);
+        for reset in response.queues {
             values.push(json!({
                 "broker_group": broker_group, "queue": reset.queue, "before": reset.before, "after": reset.after,
             }));
@@ -111,6 +120,12 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
         output::json(&json!(values))?;
     } else if !rows.is_empty() {
         output::table(&["BROKER GROUP", "QUEUE", "BEFORE", "AFTER"], rows)?;
+    }
+    for consumer in unfenced {
+        output::warning(format!(
+            "pull consumer {} keeps its own position and can undo the reset; stop it and repeat the command, or make it seek",
+            printable::text(consumer)
+        ));
     }
     survey.gaps.check("the reset is incomplete: no result from")?;
     unknown_group.or(unknown_topic).map_or(Ok(()), Err)

@@ -107,7 +107,8 @@ impl PullConsumerBuilder {
     pub async fn queues(&self) -> Result<Vec<MessageQueue>, PullError> {
         let shared = &self.settings.clone().build_with_distinct_topics()?;
         let lists = shared.sources(shared.deadline()).await?.into_iter().map(|source| async move {
-            let positions = shared.sync_queues(&source, Vec::new(), None, shared.deadline()).await?.positions;
+            let positions =
+                shared.sync_queues(&source, Vec::new(), None, false, shared.deadline()).await?.positions;
             Ok::<Vec<_>, ReceiveError>(
                 positions.iter().map(|position| queue_of(&source, position.queue)).collect(),
             )

@@ -116,7 +116,10 @@ impl Coordinator {
         let requested = member.as_ref().map(|member| member.lock.clone());
         // A lock counts from the first attempt, so a request that takes longer would gain little.
         let deadline = pull.shared.deadline().min(sent + pull.options.session / 2);
-        let response = pull.shared.sync_queues(&self.source, commits, member, deadline).await?;
+        let response = pull
+            .shared
+            .sync_queues(&self.source, commits, member, pull.options.broadcast_from.is_none(), deadline)
+            .await?;
         self.releasing.clear();
         if leaving {
             return Ok(());

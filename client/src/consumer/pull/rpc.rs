@@ -43,6 +43,7 @@ impl Shared {
         source: &Source,
         commits: Vec<QueuePosition>,
         member: Option<QueueMember>,
+        subscribe: bool,
         deadline: Instant,
     ) -> Result<SyncQueuesResponse, ReceiveError> {
         let body = SyncQueuesRequest {
@@ -52,6 +53,7 @@ impl Shared {
             topic: source.topic.name.clone(),
             commits,
             member,
+            subscribe,
         };
         let rpc = |channel, hop: Hop| {
             let request = hop.request(&self.core, body.clone());

@@ -241,7 +241,11 @@ impl BrokerAdmin for Node {
             None => 0,
         };
         let queues = vec![cluster::QueueReset { queue: 0, before: Some(9), after }];
-        Ok(Response::new(cluster::ResetOffsetResponse { result: Some(result(self.code(), true)), queues }))
+        Ok(Response::new(cluster::ResetOffsetResponse {
+            result: Some(result(self.code(), true)),
+            queues,
+            ..Default::default()
+        }))
     }
 
     /// Reports a single client that is connected to every node.

@@ -204,6 +204,9 @@ async fn explain(session: &Session, request: &ExplainMessageRequest) -> Markup {
 }
 
 fn state(explanation: &Explanation) -> Markup {
+    if !explanation.skip_reason.is_empty() {
+        return badge("bad", &format!("skipped by {}", explanation.skip_reason));
+    }
     let tone = match explanation.state() {
         State::AcknowledgedOrSkipped => "good",
         State::DeadLettered | State::TransactionExpired => "bad",

@@ -63,7 +63,7 @@ impl AdminService {
             consumer.id >= first.0 && (namespace.is_empty() || consumer.namespace == *namespace)
         });
         consumers.sort_unstable_by_key(|consumer| consumer.id);
-        let mut consumed = self.topics_with_lag(open);
+        let mut consumed = self.consumed_topics(view);
         let (mut rows, mut queues) = (Vec::new(), 0);
         for consumer in consumers {
             let mut ids = consumed.remove(&consumer.id).unwrap_or_default();
@@ -121,7 +121,12 @@ fn measure(group: &BrokerGroup, row: &Row, deadline: Instant) -> Result<Consumer
             }
             queues.push(lag);
         }
-        topics.push(TopicLag { namespace: topic.namespace.clone(), name: topic.name.clone(), queues });
+        topics.push(TopicLag {
+            namespace: topic.namespace.clone(),
+            name: topic.name.clone(),
+            queues,
+            skipped: open.view.skipped_by(consumer, topic),
+        });
     }
     Ok(ConsumerGroupLag { namespace: consumer.namespace.clone(), name: consumer.name.clone(), topics })
 }

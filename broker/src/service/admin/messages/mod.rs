@@ -6,6 +6,7 @@ mod consumers;
 mod dead_letters;
 mod explain;
 mod lag;
+mod subscriptions;
 mod tail;
 
 use std::sync::Arc;

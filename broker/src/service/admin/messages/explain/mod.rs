@@ -55,7 +55,6 @@ impl AdminService {
                 now: self.broker.clock.wall_ms(),
                 lease_now: group.raft.lease_now(),
                 by: by.clone(),
-                group,
                 view,
                 topic,
                 consumer,
@@ -79,7 +78,6 @@ fn absent_topic(view: &StateView, request: &ExplainMessageRequest) -> Option<Arc
 
 /// One request. Its methods block on disk.
 struct Inquiry {
-    group: Arc<BrokerGroup>,
     view: StateView,
     by: By,
     topic: Arc<Topic>,
@@ -110,7 +108,13 @@ impl Inquiry {
             (0..self.topic.queues).map(|queue| QueueId::new(self.topic.id, self.topic.incarnation, queue));
         let purged = queues.any(|queue| self.view.queue_range(queue).0 > 0);
         let more = truncated || trails.len() > MESSAGES_MAX;
-        Ok(ExplainMessageResponse { result: Some(ok(false)), messages, more, purged })
+        Ok(ExplainMessageResponse {
+            result: Some(ok(false)),
+            messages,
+            more,
+            purged,
+            skipped: self.view.skipped_by(&self.consumer, &self.topic),
+        })
     }
 
     /// Judges the newest item from which the consumer group may still get the message, or else the newest of all. After

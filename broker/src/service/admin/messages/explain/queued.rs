@@ -7,10 +7,10 @@ use mq_protocol::message::properties::{self, name};
 use super::pending::becoming_dead;
 use super::trail::Item;
 use super::{Inquiry, verdict};
-use crate::group::consume::{Filter, read};
+use crate::group::consume::{Filter, read, start_offset};
 use crate::model::BrokerError;
 use crate::service::admin::messages::consumers::{Consumer, Kind};
-use crate::state::delivery::{InFlight, NO_MESSAGE_GROUP, Progress, message_group_hash};
+use crate::state::delivery::{InFlight, NO_MESSAGE_GROUP, Progress, SkipReason, message_group_hash};
 use crate::state::keys::ProgressKey;
 
 /// What the progress says about an offset.
@@ -76,16 +76,16 @@ impl Inquiry {
         }
         let standing = match self.standing(item, offset) {
             Some(standing) => standing,
-            None => match offset
-                .checked_sub(self.group.open()?.consumer.start_offset(&self.consumer, item.queue)?)
-            {
+            None => match offset.checked_sub(start_offset(&self.view, &self.consumer, item.queue)?) {
                 Some(ahead) => Standing::Undelivered { ahead, blocker: None },
                 None => Standing::Settled { reset: false },
             },
         };
         Ok(match standing {
             Standing::Delivered(delivery) => self.delivered(item, &delivery, &clients),
-            Standing::Settled { reset } => self.settled(item, reset, &clients),
+            Standing::Settled { reset } => {
+                self.unconsumed(item, offset, reset).unwrap_or_else(|| self.settled(item, reset, &clients))
+            }
             Standing::Undelivered { ahead, blocker } => {
                 Explanation { ahead: Some(ahead), ..self.undelivered(item, ahead, blocker, &clients)? }
             }
@@ -123,6 +123,32 @@ impl Inquiry {
         Explanation { attempt: Some(attempt), until: Some(until), client_id: client.to_string(), ..found }
     }
 
+    /// Explains a passed message that counts as skipped, or that the subscription does not cover.
+    fn unconsumed(&self, item: &Item, offset: u64, reset: bool) -> Option<Explanation> {
+        let (key, shared) =
+            (ProgressKey { group: self.consumer.key(), queue: item.queue }, self.view.shared());
+        let deliveries = shared.deliveries.lock();
+        let (skip_reason, cause) = match deliveries.skips().reason(key, offset) {
+            Some(SkipReason::Reset) => {
+                ("reset", "an offset reset or a consumer's seek moved the group past it")
+            }
+            Some(SkipReason::Restore) => {
+                ("restore", "a consumer kept its position from before a restore or forced recovery")
+            }
+            None if !reset && !self.consumer.from_latest && offset < deliveries.recorded_start(&key)? => {
+                let reason = "It was stored before the consumer group subscribed, and was delivered only if a consumer \
+                              asked for older messages.";
+                return Some(verdict(State::BeforeStart, reason));
+            }
+            None => return None,
+        };
+        let skipped = verdict(
+            State::AcknowledgedOrSkipped,
+            format!("It was skipped without an acknowledgment: {cause}."),
+        );
+        Some(Explanation { skip_reason: skip_reason.to_owned(), ..skipped })
+    }
+
     fn settled(&self, item: &Item, reset: bool, clients: &[&Consumer]) -> Explanation {
         if self.consumer.from_latest && item.physical < self.consumer.created_at && !reset {
             let reason = "It was stored before the consumer group was created, and the group starts at the latest message.";
@@ -135,8 +161,8 @@ impl Inquiry {
             );
             return verdict(State::FilteredOut, reason);
         }
-        let reason = "The consumer group is done with it: it was acknowledged, or skipped by a filter or a change of \
-                      the offset. The broker does not record which.";
+        let reason = "The consumer group is done with it, and no skip is recorded: it was acknowledged or filtered out, \
+                      unless its offset was changed below feature level 8.";
         verdict(State::AcknowledgedOrSkipped, reason)
     }
 

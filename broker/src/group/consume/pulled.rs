@@ -1,0 +1,188 @@
+//! The offsets that this leader has served to pulls. A commit skips the messages that it passes and that nobody has pulled.
+//!
+//! The table is not replicated. A new leader therefore assumes for a while that the messages it inherited were pulled.
+
+use std::collections::BTreeSet;
+use std::ops::{Range, RangeInclusive};
+use std::time::{Duration, Instant};
+
+use mq_protocol::cluster::skipping_commit_command::Commit;
+use mq_protocol::cluster::{OffsetRange, SkippingCommitCommand};
+use mq_protocol::command;
+use mq_store::item::EncodedItem;
+use mq_store::{QueueId, Term};
+use parking_lot::MutexGuard;
+use rustc_hash::FxHashMap;
+
+use super::ConsumeService;
+use super::ack::encode_item;
+use super::cursor::Cursor;
+use crate::state::keys::{ProgressKey, SubscriptionKey};
+
+/// How long consumers have to return to a new leader.
+const INHERITED_FOR: Duration = Duration::from_secs(300);
+/// A consumer counts as running for this long after a pull, which is longer than any long poll.
+const RUNNING_FOR: Duration = Duration::from_secs(40);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum unread ranges per queue. Beyond that the lowest two merge, which can only count too much.
+const UNREAD_MAX: usize = 64;
+
+/// The pulls of one group in one queue since its last reset.
+#[derive(Debug)]
+struct Pulls {
+    reset_index: u64,
+    /// From the cursor or the lowest pull to the end of the highest.
+    span: RangeInclusive<u64>,
+    /// Ascending. The last range has no end.
+    unread: Vec<Range<u64>>,
+    /// The last consumer, if it keeps its own position and is not a member of the group.
+    independent: Option<(String, Instant)>,
+}
+
+impl Pulls {
+    fn record(&mut self, pulled: Range<u64>) {
+        self.span = pulled.start.min(*self.span.start())..=pulled.end.max(*self.span.end());
+        if pulled.is_empty() {
+            return;
+        }
+        let around = |range: &Range<u64>| {
+            [range.start..range.end.min(pulled.start), range.start.max(pulled.end)..range.end]
+        };
+        self.unread = self.unread.iter().flat_map(around).filter(|range| !range.is_empty()).collect();
+        if self.unread.len() > UNREAD_MAX {
+            let lowest = self.unread.remove(0);
+            self.unread[0].start = lowest.start;
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PulledOffsets {
+    /// The term that the table describes, and when this node began to lead in it.
+    term: Option<(Term, Instant)>,
+    /// The end of each queue at that time.
+    inherited: FxHashMap<QueueId, u64>,
+    queues: FxHashMap<ProgressKey, Pulls>,
+    swept: Option<Instant>,
+}
+
+impl PulledOffsets {
+    fn get(&self, key: ProgressKey, cursor: Cursor) -> Option<&Pulls> {
+        self.queues.get(&key).filter(|pulls| pulls.reset_index == cursor.reset_index)
+    }
+
+    /// Returns what is unread in a queue without pulls.
+    fn initially_unread(&self, key: ProgressKey, cursor: Cursor) -> Vec<Range<u64>> {
+        let inherited = self.inherited.get(&key.queue).filter(|_| !cursor.is_fenced_by_recovery());
+        Vec::from_iter(Some(inherited.copied().unwrap_or(0)..u64::MAX))
+    }
+}
+
+impl ConsumeService {
+    /// Locks the table of the current term.
+    fn pulled(&self) -> MutexGuard<'_, PulledOffsets> {
+        let mut table = self.pulled.lock();
+        let term = self.leader_term().ok();
+        if let Some(term) = term.filter(|term| table.term.is_none_or(|(known, _)| known != *term)) {
+            let queues = self.view.shared().queues.queues().into_iter();
+            let inherited = queues.map(|queue| (queue, self.view.queue_range(queue).1)).collect();
+            *table =
+                PulledOffsets { term: Some((term, Instant::now())), inherited, ..PulledOffsets::default() };
+        }
+        table
+    }
+
+    /// Records that a consumer has read a range of offsets, or waits at an empty one. `independent` names a consumer that
+    /// keeps its own position and is not a member of the group.
+    pub(crate) fn record_pull(&self, key: ProgressKey, offsets: Range<u64>, independent: Option<&str>) {
+        let ((min, end), cursor) = (self.view.queue_range(key.queue), self.cursor(key).unwrap_or_default());
+        if !(min..=end).contains(&offsets.end) {
+            return;
+        }
+        let mut table = self.pulled();
+        if table.get(key, cursor).is_none() {
+            let (span, unread) = (cursor.offset..=cursor.offset, table.initially_unread(key, cursor));
+            table
+                .queues
+                .insert(key, Pulls { reset_index: cursor.reset_index, span, unread, independent: None });
+        }
+        if let Some(pulls) = table.queues.get_mut(&key) {
+            pulls.record(offsets);
+            pulls.independent = independent.map(|name| (name.to_owned(), Instant::now()));
+        }
+    }
+
+    /// Returns whether a commit dates from before the last reset or recovery, because no pull has led to it since.
+    pub(crate) fn is_outdated_commit(&self, key: ProgressKey, offset: u64) -> bool {
+        let cursor = self.cursor(key).filter(|cursor| cursor.moved.is_some() && cursor.offset != offset);
+        cursor.is_some_and(|cursor| {
+            self.pulled().get(key, cursor).is_none_or(|pulls| !pulls.span.contains(&offset))
+        })
+    }
+
+    /// Encodes a commit, together with the unread messages that it would pass.
+    pub(crate) fn encode_commit(&self, key: ProgressKey, commit: Commit) -> EncodedItem {
+        let offset = match commit {
+            Commit::Set(command) => command.offset,
+            Commit::Pulled(command) => command.offset,
+        };
+        let (cursor, table) = (self.cursor(key).unwrap_or_default(), self.pulled());
+        let unread = table
+            .get(key, cursor)
+            .map_or_else(|| table.initially_unread(key, cursor), |pulls| pulls.unread.clone());
+        drop(table);
+        let passed = unread
+            .into_iter()
+            .map(|range| OffsetRange { start: range.start.max(cursor.offset), end: range.end.min(offset) });
+        let unread: Vec<_> = passed.filter(|range| range.start < range.end).collect();
+        match commit {
+            _ if !unread.is_empty() && self.view.records_subscriptions() => {
+                encode_item(command::SKIPPING_COMMIT, &SkippingCommitCommand { commit: Some(commit), unread })
+            }
+            Commit::Set(commit) => encode_item(command::COMMIT_OFFSET, &commit),
+            Commit::Pulled(commit) => encode_item(command::PULL_COMMIT, &commit),
+        }
+    }
+
+    /// Returns the running consumers of a subscription that keep their own position and are not members of the group.
+    pub(crate) fn independent_consumers(&self, subscription: SubscriptionKey) -> BTreeSet<String> {
+        let table = self.pulled();
+        let queues = table.queues.iter().filter(|(key, _)| key.subscription() == subscription);
+        let running = queues
+            .filter_map(|(_, pulls)| pulls.independent.as_ref())
+            .filter(|(_, at)| at.elapsed() < RUNNING_FOR);
+        running.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Begins the table of a new term, and drops the entries of deleted groups and topics.
+    pub(super) fn prune_pulled(&self) {
+        let mut table = self.pulled();
+        if table.swept.is_some_and(|at| at.elapsed() < SWEEP_INTERVAL) {
+            return;
+        }
+        table.swept = Some(Instant::now());
+        if table.term.is_some_and(|(_, since)| since.elapsed() >= INHERITED_FOR) {
+            table.inherited = FxHashMap::default();
+        }
+        table.queues.retain(|key, _| self.view.resolve(key.subscription()).is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seek_leaves_a_range_unread_until_it_is_pulled() {
+        let unread = Vec::from_iter(Some(0..u64::MAX));
+        let mut pulls = Pulls { reset_index: 0, span: 0..=0, unread, independent: None };
+        [0..4, 10..12, 6..8, 20..20].into_iter().for_each(|pulled| pulls.record(pulled));
+        assert_eq!((&pulls.unread[..], &pulls.span), (&[4..6, 8..10, 12..u64::MAX][..], &(0..=20)));
+        (10..200).for_each(|step| pulls.record(2 * step..2 * step + 1));
+        assert_eq!(
+            (pulls.unread.len(), pulls.unread[0].start),
+            (UNREAD_MAX, 4),
+            "no unread offset is forgotten"
+        );
+    }
+}

@@ -1,0 +1,197 @@
+//! Decides where a consumer group starts in a queue in which it has no cursor.
+//!
+//! Invariant: a subscribed group never starts after a message that was stored since its first request, unless a consumer
+//! seeks past it.
+
+use std::time::Instant;
+
+use lru::LruCache;
+use mq_protocol::cluster::{SubscriptionCommand, SubscriptionState};
+use mq_store::QueueId;
+use parking_lot::Mutex;
+
+use super::{ConsumeService, first_stored_at, read};
+use crate::model::BrokerError;
+use crate::state::keys::ProgressKey;
+use crate::state::{StateView, SubscriptionGroup, Topic};
+
+/// A new remoting group starts at offset 0 if that message is this close to the end of the log. RocketMQ asks whether it is
+/// still in memory.
+const RECENT_BYTES: u64 = 4 << 30;
+const QUERIES_MAX: usize = 65_536;
+
+/// The groups without a cursor that have asked this node for their offset in a queue, and whether they got one. Such a consumer
+/// is not broadcasting, and has no position from earlier.
+#[derive(Debug)]
+pub(super) struct Queries(Mutex<LruCache<(String, QueueId), bool>>);
+
+impl Default for Queries {
+    fn default() -> Self {
+        // Unlike a bounded cache, this one allocates only as it grows.
+        Self(Mutex::new(LruCache::unbounded()))
+    }
+}
+
+/// Returns the first offset that a group without a cursor is owed. Blocks on disk.
+pub(crate) fn start_offset(
+    view: &StateView,
+    group: &SubscriptionGroup,
+    queue: QueueId,
+) -> Result<u64, BrokerError> {
+    match recorded_start(view, ProgressKey { group: group.key(), queue }) {
+        Some(start) => Ok(start),
+        None if group.from_latest => read::first_from(view, queue, group.created_at),
+        None => Ok(view.queue_range(queue).0),
+    }
+}
+
+fn recorded_start(view: &StateView, key: ProgressKey) -> Option<u64> {
+    let start = view.shared().deliveries.lock().recorded_start(&key)?;
+    Some(start.max(view.queue_range(key.queue).0))
+}
+
+/// Returns whether a queue still has its first message, and that is recent. Blocks on disk.
+fn is_young(view: &StateView, queue: QueueId) -> Result<bool, BrokerError> {
+    let ((min, end), log_end) = (view.queue_range(queue), view.shared().index.applied().0);
+    let first = if min == 0 { read::unit_at(view, queue, 0)? } else { None };
+    Ok(end == 0 || first.is_some_and(|unit| log_end.saturating_sub(unit.offset.0) <= RECENT_BYTES))
+}
+
+/// Returns the offset from which clients may know other messages than those in the queue, because the topic was recreated or the
+/// broker group recovered. Returns `None` once retention has passed that point. Blocks on disk.
+fn first_reused(view: &StateView, queue: QueueId) -> Result<Option<u64>, BrokerError> {
+    if queue.incarnation > 1 && view.queue_range(queue).0 == 0 {
+        return Ok(Some(0));
+    }
+    let recovery = view.recovery().filter(|recovery| recovery.offset >= view.floor().offset);
+    recovery.map(|recovery| read::first_from(view, queue, recovery.offset)).transpose()
+}
+
+impl ConsumeService {
+    async fn find<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        search: impl FnOnce(&StateView) -> Result<T, BrokerError> + Send + 'static,
+    ) -> Result<T, BrokerError> {
+        let view = self.view.clone();
+        let found =
+            tokio::time::timeout_at(deadline.into(), tokio::task::spawn_blocking(move || search(&view)))
+                .await;
+        found.map_err(|_| BrokerError::ReadTimeout { operation: "offset query" })??
+    }
+
+    /// Builds the command that records a subscription, with its start in each queue.
+    pub(crate) async fn subscription_command(
+        &self,
+        (group, topic): (&SubscriptionGroup, &Topic),
+        state: SubscriptionState,
+        deadline: Instant,
+    ) -> Result<SubscriptionCommand, BrokerError> {
+        let (&Topic { id, incarnation, queues, .. }, created_at) =
+            (topic, group.from_latest.then_some(group.created_at));
+        let start = move |view: &StateView, queue| match created_at {
+            Some(created_at) => read::first_from(view, queue, created_at),
+            None if state.from_oldest || is_young(view, queue)? => Ok(0),
+            None => first_stored_at(view, queue, state.since),
+        };
+        let all = move |view: &StateView| {
+            (0..queues).map(|queue| start(view, QueueId::new(id, incarnation, queue))).collect()
+        };
+        let mut starts: Vec<u64> = self.find(deadline, all).await?;
+        while starts.pop_if(|start| *start == 0).is_some() {}
+        Ok(SubscriptionCommand {
+            group_id: group.id,
+            group_incarnation: group.incarnation,
+            topic_id: id,
+            topic_incarnation: incarnation,
+            state: Some(state),
+            starts,
+        })
+    }
+
+    /// Like [`start_offset`], without blocking.
+    pub(crate) async fn start(&self, key: ProgressKey, deadline: Instant) -> Result<u64, BrokerError> {
+        match (recorded_start(&self.view, key), self.view.group_by_id(key.group.id)) {
+            (Some(start), _) => Ok(start),
+            (None, Some(group)) if group.from_latest => {
+                self.find(deadline, move |view| start_offset(view, &group, key.queue)).await
+            }
+            (None, _) => Ok(self.view.queue_range(key.queue).0),
+        }
+    }
+
+    /// Answers the offset query of a remoting group without a cursor. `None` leaves the choice to the consumer, which may want older
+    /// messages than it is owed, unless `wants_latest` rules that out.
+    pub(crate) async fn initial_offset(
+        &self,
+        group: &str,
+        queue: QueueId,
+        wants_latest: bool,
+        deadline: Instant,
+    ) -> Result<Option<u64>, BrokerError> {
+        let known = self
+            .view
+            .group("", group)
+            .map(|group| (ProgressKey { group: group.key(), queue }, group.from_latest));
+        let offset = match known {
+            Some((key, true)) => Some(self.start(key, deadline).await?),
+            Some((key, _)) if self.has_subscription(key) => {
+                let start = self.start(key, deadline).await?;
+                (wants_latest || start == self.view.queue_range(queue).0).then_some(start)
+            }
+            _ => self.find(deadline, move |view| is_young(view, queue)).await?.then_some(0),
+        };
+        let mut queries = self.queries.0.lock();
+        queries.put((group.to_owned(), queue), offset.is_some());
+        if queries.len() > QUERIES_MAX {
+            queries.pop_lru();
+        }
+        Ok(offset)
+    }
+
+    /// Returns whether subscriptions are durable and the group has one.
+    fn has_subscription(&self, key: ProgressKey) -> bool {
+        let shared = self.view.shared();
+        let deliveries = shared.deliveries.lock();
+        deliveries.records_subscriptions() && deliveries.is_subscribed(key.subscription())
+    }
+
+    /// Returns `None` unless the group has asked for its offset in a queue, and otherwise whether it got one.
+    pub(crate) fn offset_query(&self, group: &str, queue: QueueId) -> Option<bool> {
+        self.queries.0.lock().peek(&(group.to_owned(), queue)).copied()
+    }
+
+    /// Returns where a remoting consumer must start instead of at `offset`, if its group has no cursor.
+    pub(crate) async fn corrected_start(
+        &self,
+        (group, key): (&str, ProgressKey),
+        offset: u64,
+        is_push: bool,
+        deadline: Instant,
+    ) -> Result<Option<u64>, BrokerError> {
+        if self.cursor(key).is_some() || !self.has_subscription(key) {
+            return Ok(None);
+        }
+        let (start, query) = (self.start(key, deadline).await?, self.offset_query(group, key.queue));
+        if query.is_none()
+            && let Some(reused) =
+                self.first_reused(key.queue, deadline).await?.filter(|reused| offset > *reused)
+        {
+            return Ok(Some(start.min(reused)));
+        }
+        // The client library has chosen the end of the queue. Any other offset is the application's choice.
+        Ok((offset > start && (is_push || query == Some(false))).then_some(start))
+    }
+
+    /// Like [`first_reused`], without blocking.
+    pub(crate) async fn first_reused(
+        &self,
+        queue: QueueId,
+        deadline: Instant,
+    ) -> Result<Option<u64>, BrokerError> {
+        if queue.incarnation == 1 && self.view.recovery().is_none() {
+            return Ok(None);
+        }
+        self.find(deadline, move |view| first_reused(view, queue)).await
+    }
+}

@@ -1,0 +1,153 @@
+//! Subscriptions: which messages each consumer group is owed, also in queues where it has no cursor yet.
+//!
+//! A group that has a cursor in a topic but no record subscribed below feature level 8, and is owed every message.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use mq_protocol::cluster::{SubscriptionCommand, SubscriptionState};
+use mq_store::{QueueId, State, WriteBatch};
+use prost::Message as _;
+
+use super::{Deliveries, Progress};
+use crate::state::keys::{
+    GROUP_DELETED_PREFIX, KeyReader, META, ProgressKey, SUBSCRIPTION_PREFIX, SubscriptionKey,
+};
+use crate::state::types::{MachineError, load_prefix};
+
+/// The subscription that a cursor without a record stands for.
+const IMPLIED: SubscriptionState =
+    SubscriptionState { generation: 0, ended: false, since: 0, from_oldest: true };
+
+/// Combines two states of one subscription. The result does not depend on order or repetition, so broker groups converge.
+pub(crate) fn merge(known: Option<SubscriptionState>, other: SubscriptionState) -> SubscriptionState {
+    let Some(known) = known else { return other };
+    match known.generation.cmp(&other.generation) {
+        Ordering::Greater => known,
+        Ordering::Less => other,
+        Ordering::Equal => SubscriptionState {
+            generation: known.generation,
+            ended: known.ended || other.ended,
+            since: known.since.min(other.since),
+            from_oldest: known.from_oldest || other.from_oldest,
+        },
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    records: BTreeMap<SubscriptionKey, SubscriptionCommand>,
+    /// The store time of each consumer group's last deletion, by `namespace%name`.
+    deleted_groups: BTreeMap<String, u64>,
+}
+
+impl Subscriptions {
+    pub(super) fn load(state: &dyn State) -> Result<Self, MachineError> {
+        let mut loaded = Self::default();
+        load_prefix(state, META, SUBSCRIPTION_PREFIX, |key, value| {
+            loaded.records.insert(
+                SubscriptionKey::decode(&mut KeyReader(key))?,
+                SubscriptionCommand::decode(value).ok()?,
+            );
+            Some(())
+        })?;
+        load_prefix(state, META, GROUP_DELETED_PREFIX, |key, value| {
+            loaded.deleted_groups.insert(str::from_utf8(key).ok()?.to_owned(), KeyReader(value).u64()?);
+            Some(())
+        })?;
+        Ok(loaded)
+    }
+
+    pub(super) fn forget(&mut self, is_deleted: impl Fn(SubscriptionKey) -> bool, batch: &mut WriteBatch) {
+        for (key, _) in self.records.extract_if(.., |key, _| is_deleted(*key)) {
+            batch.delete(META, &key.encode(SUBSCRIPTION_PREFIX));
+        }
+    }
+
+    /// Returns the recorded start in a queue.
+    pub(super) fn start(&self, key: &ProgressKey) -> Option<u64> {
+        let record = self.records.get(&key.subscription())?;
+        Some(record.starts.get(key.queue.queue as usize).copied().unwrap_or(0))
+    }
+}
+
+impl Deliveries {
+    /// Returns whether the feature level has durable subscriptions.
+    pub(crate) fn records_subscriptions(&self) -> bool {
+        self.records_subscriptions
+    }
+
+    /// Returns a subscription, which may have ended.
+    pub(crate) fn subscription(&self, key: SubscriptionKey) -> Option<SubscriptionState> {
+        match self.subscriptions.records.get(&key) {
+            Some(record) => record.state,
+            None => self.queues.range(key.queue(0)..=key.queue(u32::MAX)).next().map(|_| IMPLIED),
+        }
+    }
+
+    pub(crate) fn is_subscribed(&self, key: SubscriptionKey) -> bool {
+        self.subscription(key).is_some_and(|state| !state.ended)
+    }
+
+    /// Returns all subscriptions in order, including those that have ended.
+    pub(crate) fn subscriptions(&self) -> Vec<(SubscriptionKey, SubscriptionState)> {
+        let with_cursors = self.queues.keys().map(ProgressKey::subscription);
+        let keys: BTreeSet<_> = with_cursors.chain(self.subscriptions.records.keys().copied()).collect();
+        keys.into_iter().filter_map(|key| Some((key, self.subscription(key)?))).collect()
+    }
+
+    /// Returns the first offset that a subscription's record covers in a queue. It may be below the queue's minimum.
+    pub(crate) fn recorded_start(&self, key: &ProgressKey) -> Option<u64> {
+        self.subscriptions.start(key)
+    }
+
+    /// Returns the cursor, or else the start, and the number of unsettled messages below it.
+    pub(crate) fn position(&self, key: &ProgressKey) -> (u64, u64) {
+        match self.queues.get(key) {
+            Some(progress) => (progress.cursor, progress.unsettled()),
+            None => (self.recorded_start(key).unwrap_or(0), 0),
+        }
+    }
+
+    /// Returns the offset below which all of `subscriptions` have settled a queue of their topic.
+    pub(crate) fn settled(&self, subscriptions: &[SubscriptionKey], queue: QueueId) -> u64 {
+        let settled = |key: ProgressKey| {
+            self.queues.get(&key).map(Progress::first_unsettled).or(self.recorded_start(&key)).unwrap_or(0)
+        };
+        subscriptions.iter().map(|key| settled(key.queue(queue.queue))).fold(u64::MAX, u64::min)
+    }
+
+    /// Merges a subscription into the stored one. Within a generation, a start can only move back.
+    pub(crate) fn subscribe(
+        &mut self,
+        key: SubscriptionKey,
+        mut record: SubscriptionCommand,
+        batch: &mut WriteBatch,
+    ) {
+        let offered = record.state.unwrap_or_default();
+        let merged = merge(self.subscription(key), offered);
+        if merged.generation != offered.generation {
+            return;
+        }
+        // A broker group that missed the end of the previous generation has kept its messages.
+        let known = self.subscriptions.records.get(&key).filter(|_| self.is_subscribed(key));
+        if let Some(known) = known {
+            record.starts = record.starts.iter().zip(&known.starts).map(|(new, old)| *new.min(old)).collect();
+        }
+        record.state = Some(merged);
+        batch.put(META, &key.encode(SUBSCRIPTION_PREFIX), &record.encode_to_vec());
+        self.subscriptions.records.insert(key, record);
+    }
+
+    /// Records when a consumer group was deleted, so that its older subscriptions in other broker groups do not revive it.
+    pub(crate) fn record_group_deletion(&mut self, name: String, store_time: u64, batch: &mut WriteBatch) {
+        if self.records_subscriptions {
+            batch.put(META, &[GROUP_DELETED_PREFIX, name.as_bytes()].concat(), &store_time.to_be_bytes());
+            self.subscriptions.deleted_groups.insert(name, store_time);
+        }
+    }
+
+    pub(crate) fn group_deleted_at(&self, name: &str) -> Option<u64> {
+        self.subscriptions.deleted_groups.get(name).copied()
+    }
+}

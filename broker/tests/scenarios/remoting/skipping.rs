@@ -1,0 +1,302 @@
+//! No message is skipped silently: where subscriptions start, what they protect, and how skips are counted.
+
+use mq_broker::{Broker, Config};
+use mq_protocol::cluster::message_admin_client::MessageAdminClient;
+use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
+use mq_protocol::cluster::{
+    DeleteExpiredCommitLogRequest, DeleteSubscriptionGroupRequest, DeleteTopicRequest,
+    EndSubscriptionRequest, ExplainMessageRequest, GetConsumerProgressRequest, PutTopicRequest,
+    ResetOffsetRequest, explain_message_request::By, reset_offset_request::To,
+};
+use mq_remoting::{Client, Frame, request, response};
+
+use super::offsets::{commit, offset, query, reset};
+use super::pulling::{code, heartbeat, outcome, produce, put_topic, started};
+use super::support::{connect, ok, pull, send};
+use crate::support::{self, OK, admin, channel, leader, message, receive, stop, wait_until};
+
+const ALL: (&str, &str, u64) = ("TAG", "*", 1);
+
+fn lite_heartbeat(model: &str) -> Frame {
+    let push = heartbeat("lite-1", model, ALL);
+    let body = String::from_utf8_lossy(&push.body).replace("PASSIVELY", "ACTIVELY");
+    push.with_body(body)
+}
+
+fn lite_pull(offset: u64, batch: u32) -> Frame {
+    pull("g", "t", 0, offset, 0).with("sysFlag", 4 | 16).with("maxMsgNums", batch)
+}
+
+/// Returns the lag of a group in `t` and its skips by retention and by reset, or `None` if it does not subscribe.
+async fn balance(config: &Config, broker_group: &str, group: &str) -> Option<[u64; 3]> {
+    let request = GetConsumerProgressRequest {
+        group: broker_group.into(),
+        consumer_group: group.into(),
+        ..Default::default()
+    };
+    let response = MessageAdminClient::new(channel(&config.api_listen)).get_consumer_progress(request).await;
+    let topics = response.expect("a response").into_inner().consumer_groups.pop()?.topics;
+    let topic = topics.into_iter().find(|topic| topic.name == "t")?;
+    let skipped = topic.skipped.unwrap_or_default();
+    Some([topic.queues.iter().map(|queue| queue.lag).sum(), skipped.retention, skipped.reset])
+}
+
+/// Commits as a lite pull consumer does, and returns the stored offset.
+async fn commit_one_way(client: &mut Client, to: i64) -> u64 {
+    client.send(commit(to).into_one_way()).await.expect("sends");
+    offset(client, query("g")).await
+}
+
+/// Starts a node with small segments, which purges only on request.
+async fn start_small(config: &mut Config) -> Vec<Broker> {
+    (config.log.segment_size, config.log.frame_limit, config.limits.body_bytes_max) =
+        (64 << 10, 32 << 10, 16 << 10);
+    config.retention.clean_interval_ms = 600_000;
+    support::start(std::slice::from_ref(config)).await
+}
+
+/// Runs retention and returns the number of purged segments.
+async fn purge(config: &Config, broker_group: &str) -> u64 {
+    let request = DeleteExpiredCommitLogRequest { group: broker_group.into(), past_members: true };
+    let response = admin(config).delete_expired_commit_log(request).await.expect("a response").into_inner();
+    assert_eq!(response.result.map(|result| result.code), Some(OK));
+    response.segments
+}
+
+async fn create_copy(config: &Config, broker_group: &str) {
+    let request = PutTopicRequest {
+        group: broker_group.into(),
+        name: "t".into(),
+        queues: Some(1),
+        ..Default::default()
+    };
+    assert_eq!(admin(config).put_topic(request).await.expect("a response").into_inner().code, OK);
+}
+
+async fn delete_copy(config: &Config, broker_group: &str) {
+    let request = DeleteTopicRequest { group: broker_group.into(), name: "t".into(), ..Default::default() };
+    assert_eq!(admin(config).delete_topic(request).await.expect("a response").into_inner().code, OK);
+}
+
+async fn consume(client: &support::Client, group: &str, count: usize) {
+    let mut left = count;
+    while left > 0 {
+        let (_, messages) = client.receive(receive(group, "t", 2_000)).await;
+        assert!(!messages.is_empty(), "{group} lacks {left} of {count} messages");
+        for message in &messages {
+            assert_eq!(support::code(&client.ack(group, message).await.status), OK);
+        }
+        left -= messages.len();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_poll_protects_every_future_copy_from_cleaning_until_the_subscription_ends() {
+    let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let config = &mut support::two_groups(dir.path());
+    (config.disk.clean_percent, config.disk.clean_forcibly_percent) = (1, 1);
+    let brokers = start_small(config).await;
+    let client = &support::Client::for_node(config);
+    create_copy(config, "broker-a").await;
+    for group in ["slow", "abandoned"] {
+        assert_eq!(client.receive(receive(group, "t", 50)).await.1, []);
+    }
+    create_copy(config, "broker-b").await;
+    delete_copy(config, "broker-a").await;
+    for _ in 0..20 {
+        client.store(message("t", vec![0; 8 << 10])).await;
+    }
+    consume(client, "fast", 20).await;
+    assert_eq!(purge(config, "broker-b").await, 0);
+    assert_eq!(balance(config, "broker-b", "slow").await, Some([20, 0, 0]));
+    consume(client, "slow", 20).await;
+    assert_eq!(purge(config, "broker-b").await, 0);
+
+    // A copy that has missed the end must not revive the subscription.
+    create_copy(config, "broker-a").await;
+    wait_until("the copy has the subscription", async || {
+        balance(config, "broker-a", "abandoned").await.is_some()
+    })
+    .await;
+    let end = EndSubscriptionRequest {
+        group: "broker-b".into(),
+        consumer_group: "abandoned".into(),
+        topic: "t".into(),
+        ..Default::default()
+    };
+    let ended = SubscriptionAdminClient::new(channel(&config.api_listen)).end_subscription(end).await;
+    assert_eq!(ended.expect("a response").into_inner().lag, 20);
+    assert!(purge(config, "broker-b").await > 0);
+    assert_eq!(balance(config, "broker-b", "abandoned").await, None);
+    assert_ne!(client.receive(receive("abandoned", "t", 2_000)).await.1, []);
+    assert!(
+        matches!(balance(config, "broker-b", "abandoned").await, Some([1..20, 0, 0])),
+        "a request subscribes again"
+    );
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_in_another_broker_group_does_not_revive_a_deleted_group() {
+    let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let config = &mut support::two_groups(dir.path());
+    let brokers = start_small(config).await;
+    create_copy(config, "broker-a").await;
+    support::Client::for_node(config).receive(receive("g", "t", 50)).await;
+    create_copy(config, "broker-b").await;
+    wait_until("the copy has the subscription", async || balance(config, "broker-b", "g").await.is_some())
+        .await;
+    let delete =
+        DeleteSubscriptionGroupRequest { group: "broker-b".into(), name: "g".into(), ..Default::default() };
+    assert_eq!(
+        admin(config).delete_subscription_group(delete).await.expect("a response").into_inner().code,
+        OK
+    );
+    // The deletion offers the subscription to the remaining copy.
+    delete_copy(config, "broker-a").await;
+    assert!(brokers[0].groups().named("broker-b").expect("a member").subscription_group("", "g").is_none());
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_starts_at_the_end_gets_everything_since_its_first_heartbeat() {
+    let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let config = &mut support::cluster(dir.path(), 1).remove(0);
+    config.retention.log_bytes_max = 3 * (64 << 10);
+    let brokers = start_small(config).await;
+    put_topic(config, "t", 6).await;
+    let client = &mut connect(config).await;
+    for _ in 0..30 {
+        ok(client, send("t", 0, vec![0; 8 << 10], &[])).await;
+    }
+    assert!(purge(config, "").await > 0);
+    // Store times have a resolution of 1 ms.
+    tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    ok(client, heartbeat("lite-1", "CLUSTERING", ALL)).await;
+    produce(client, &["a", "b"]).await;
+    assert_eq!(balance(config, "", "g").await, Some([2, 0, 0]));
+    assert_eq!(offset(client, query("g")).await, 30);
+
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    assert_eq!(code(client, query("g")).await, response::QUERY_NOT_FOUND, "it may want the first offset");
+    assert_eq!(outcome(client, lite_pull(32, 32)).await, (response::PULL_OFFSET_MOVED, 30));
+    assert_eq!(outcome(client, lite_pull(30, 32)).await, (response::SUCCESS, 32));
+    assert_eq!(commit_one_way(client, 32).await, 32);
+
+    let wider = PutTopicRequest { name: "t".into(), queues: Some(2), ..Default::default() };
+    assert_eq!(admin(config).put_topic(wider).await.expect("a response").into_inner().code, OK);
+    for _ in 0..30 {
+        ok(client, send("t", 1, vec![0; 8 << 10], &[])).await;
+    }
+    assert!(purge(config, "").await > 0);
+    let min =
+        offset(client, Frame::request(request::GET_MIN_OFFSET).with("topic", "t").with("queueId", 1)).await;
+    assert!(min > 0);
+    assert_eq!(offset(client, query("g").with("queueId", 1)).await, min);
+    assert_eq!(balance(config, "", "g").await, Some([30 - min, min, 0]));
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn broadcasting_consumers_and_queries_subscribe_to_nothing() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    produce(client, &["a", "b"]).await;
+    ok(client, lite_pull(0, 1)).await;
+    ok(client, lite_heartbeat("BROADCASTING")).await;
+    ok(client, lite_pull(1, 1)).await;
+    ok(client, query("g")).await;
+    ok(client, reset(0, true)).await;
+    assert_eq!(balance(&configs[0], "", "g").await, None);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_outlasts_the_commits_of_a_lite_pull_consumer_and_names_it() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    produce(client, &["a"; 6]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    ok(client, lite_pull(0, 2)).await;
+    assert_eq!(commit_one_way(client, 2).await, 2);
+    let to = Some(To::StoreTime(u64::MAX));
+    let to_end =
+        ResetOffsetRequest { topic: "t".into(), subscription_group: "g".into(), to, ..Default::default() };
+    assert_eq!(
+        admin(&configs[0]).reset_offset(to_end).await.expect("a response").into_inner().unfenced_consumers,
+        ["lite-1"]
+    );
+    assert_eq!(outcome(client, lite_pull(2, 2)).await, (response::PULL_OFFSET_MOVED, 6));
+    assert_eq!(outcome(client, lite_pull(6, 2)).await, (response::PULL_NOT_FOUND, 6));
+    assert_eq!(commit_one_way(client, 2).await, 6);
+    assert_eq!(balance(&configs[0], "", "g").await, Some([0, 0, 4]));
+
+    ok(client, reset(0, true)).await;
+    ok(client, lite_pull(0, 1)).await;
+    assert_eq!(commit_one_way(client, 2).await, 0);
+    assert_eq!(commit_one_way(client, 1).await, 1);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_seek_counts_what_it_skips_and_a_failover_counts_nothing() {
+    let (_env, configs, brokers) = started(3).await;
+    let follower = (leader(&brokers).expect("a leader") + 1) % 3;
+    let (config, client) = (&configs[follower], &mut connect(&configs[follower]).await);
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    assert_eq!(code(client, lite_pull(0, 2)).await, response::PULL_NOT_FOUND);
+    for key in 0..10 {
+        ok(client, send("t", 0, "x", &[("KEYS", &key.to_string())])).await;
+    }
+    let skip_reason = async |key: &str| {
+        let by = Some(By::Key(key.into()));
+        let request =
+            ExplainMessageRequest { topic: "t".into(), consumer_group: "g".into(), by, ..Default::default() };
+        let response = MessageAdminClient::new(channel(&config.api_listen)).explain_message(request).await;
+        response.expect("a response").into_inner().messages.remove(0).skip_reason
+    };
+    ok(client, lite_pull(0, 2)).await;
+    ok(client, lite_pull(5, 4)).await;
+    assert_eq!(commit_one_way(client, 7).await, 7);
+    support::make_leader(&configs, &brokers, follower).await;
+    assert_eq!(commit_one_way(client, 9).await, 9);
+    assert_eq!(balance(config, "", "g").await, Some([1, 0, 3]));
+    for (key, reason) in [("1", ""), ("2", "reset"), ("4", "reset"), ("5", "")] {
+        assert_eq!(skip_reason(key).await, reason, "{key}");
+    }
+    ok(client, commit(4)).await;
+    ok(client, lite_pull(4, 32)).await;
+    ok(client, commit(10)).await;
+    assert_eq!([skip_reason("3").await, skip_reason("4").await], ["reset", ""], "it was consumed after all");
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_counts_only_unacknowledged_deliveries() {
+    let (_env, configs, brokers) = started(1).await;
+    let (client, grpc) = (&mut connect(&configs[0]).await, support::Client::for_node(&configs[0]));
+    produce(client, &["a"; 3]).await;
+    let (_, messages) = grpc.receive(receive("g", "t", 2_000)).await;
+    assert_eq!(support::code(&grpc.ack("g", &messages[1]).await.status), OK);
+    produce(client, &["b"; 2]).await;
+    for _ in 0..2 {
+        ok(client, reset(-1, true)).await;
+        assert_eq!(balance(&configs[0], "", "g").await, Some([0, 0, 4]));
+    }
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_position_in_a_deleted_topic_skips_nothing_in_its_successor() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    delete_copy(&configs[0], "").await;
+    create_copy(&configs[0], "").await;
+    produce(client, &["a"; 3]).await;
+    assert_eq!(commit_one_way(client, 2).await, 0);
+    assert_eq!(outcome(client, lite_pull(2, 32)).await, (response::PULL_OFFSET_MOVED, 0));
+    ok(client, lite_heartbeat("BROADCASTING")).await;
+    assert_eq!(outcome(client, lite_pull(9, 32)).await, (response::PULL_OFFSET_MOVED, 0));
+    stop(brokers).await;
+}
