@@ -34,7 +34,7 @@ pub const REDRIVE: u32 = 7;
 pub const RUNTIME_SETTINGS: u32 = 7;
 
 /// The highest level this build supports.
-pub const LATEST: u32 = 7;
+pub const LATEST: u32 = 8;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]
