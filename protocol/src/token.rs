@@ -10,7 +10,8 @@
 //! kind 3, recall handle    log index 8 | item number 4
 //! ```
 //! Little-endian. A token contains no address or term, so it is valid on every node and across failovers. A
-//! token that does not decode is rejected as a whole.
+//! token that does not decode is rejected as a whole. After a restore or forced recovery, the broker adds a shift to
+//! the indexes of new entries, so that no token is issued twice.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mq_store::GroupMeta;
 use mq_store::commit_log::{CommitLog, FrameKind};
 use mq_store::fs::FileSystem;
-use mq_store::{EntryId, GroupFiles, LogIndex, LogOffset, StateStore};
+use mq_store::{EncodedItem, EntryId, GroupFiles, LogIndex, LogOffset, StateStore};
 use tokio::sync::watch;
 
 pub use crate::error::ApplyError;
@@ -37,6 +37,9 @@ pub struct CommittedFrame {
 
 /// Maps a command's kind and version to the feature level that introduced it; `None` for an unknown command.
 pub type RequiredLevel = fn(u8, u16) -> Option<u32>;
+
+/// Returns the commands of the entry that marks a restore or forced recovery, given its index and a random number.
+pub(crate) type RecoveryMarker = fn(LogIndex, u64) -> Vec<EncodedItem>;
 
 /// The result of each item of a frame, in order. Only the proposer receives them; other replicas drop them.
 pub type FrameResults = Vec<Bytes>;
@@ -77,6 +80,12 @@ pub trait Apply: Send + 'static {
     /// level.
     fn required_level(&self) -> RequiredLevel {
         |_, _| Some(mq_protocol::feature_level::BASE)
+    }
+
+    /// Returns how a recovery is marked in the log, if the state needs that. The commands must be valid at every level.
+    #[doc(hidden)]
+    fn recovery_marker(&self) -> Option<RecoveryMarker> {
+        None
     }
 
     /// Performs periodic work. Called about once a second.

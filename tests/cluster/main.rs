@@ -24,6 +24,7 @@ mod scale_out;
 mod security;
 mod settings;
 mod setup_script;
+mod tokens;
 mod upgrade;
 
 use mq_tests::{Cluster, CommandExt};

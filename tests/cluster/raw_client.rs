@@ -18,7 +18,7 @@ pub struct RawClient {
     requests: Cell<usize>,
 }
 
-fn request<T>(message: T) -> Request<T> {
+pub fn request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request
         .metadata_mut()
@@ -27,7 +27,7 @@ fn request<T>(message: T) -> Request<T> {
     request
 }
 
-fn resource(name: &str) -> Option<v2::Resource> {
+pub fn resource(name: &str) -> Option<v2::Resource> {
     Some(v2::Resource { resource_namespace: String::new(), name: name.to_owned() })
 }
 
@@ -35,7 +35,7 @@ fn queue(topic: &str, id: i32) -> Option<v2::MessageQueue> {
     Some(v2::MessageQueue { topic: resource(topic), id, ..Default::default() })
 }
 
-fn seconds(seconds: i64) -> Option<prost_types::Duration> {
+pub fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
@@ -44,8 +44,21 @@ impl RawClient {
         Self { addresses: ["b1", "b2", "b3"].map(|node| cluster.address(node, "client")), requests: 0.into() }
     }
 
-    /// Runs `rpc` and asserts that it succeeds. Retries for 15 s while the broker is busy or has no leader.
+    /// Returns a client that uses only one broker.
+    pub fn for_node(cluster: &Cluster, node: &str) -> Self {
+        Self { addresses: [node; 3].map(|node| cluster.address(node, "client")), requests: 0.into() }
+    }
+
+    /// Runs `rpc` and asserts that it succeeds.
     fn execute<T>(&self, rpc: impl AsyncFn(Stub) -> Result<(Option<v2::Status>, T), Status>) -> T {
+        self.try_execute(rpc).expect("the broker rejected the request")
+    }
+
+    /// Runs `rpc`. Retries for 15 s while the broker is busy or has no leader.
+    pub fn try_execute<T>(
+        &self,
+        rpc: impl AsyncFn(Stub) -> Result<(Option<v2::Status>, T), Status>,
+    ) -> Result<T, v2::Status> {
         let address = &self.addresses[self.requests.replace(self.requests.get() + 1) % self.addresses.len()];
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("invalid address");
         wait_for("the broker accepts the request", Duration::from_secs(15), || {
@@ -53,9 +66,9 @@ impl RawClient {
             let (status, value) = response.expect("the request failed");
             let status = status.expect("the response has no status");
             match status.code {
-                20_000 => Some(value),
+                20_000 => Some(Ok(value)),
                 42_900 | 50_002 => None,
-                _ => panic!("{address} rejected the request: {status:?}"),
+                _ => Some(Err(status)),
             }
         })
     }

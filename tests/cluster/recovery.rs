@@ -10,7 +10,7 @@ use crate::backup::registered;
 use crate::{array, raft_groups};
 
 /// Returns a command of a node's server program, with the node's settings.
-fn server(cluster: &Cluster, node: &str, args: &str) -> Command {
+pub(crate) fn server(cluster: &Cluster, node: &str, args: &str) -> Command {
     let program = if node.starts_with('n') { "mqnamesrv" } else { "mqbroker" };
     let mut command = command(bin_dir().join(program), args);
     command.arg("-c").arg(cluster.path(node, "config.toml"));
@@ -22,7 +22,7 @@ fn join(cluster: &Cluster, node: &str) -> Command {
     cluster.admin(&format!("joinNode {kind} --node {node} --raftAddr {}", cluster.address(node, "raft")))
 }
 
-fn rejoin(cluster: &Cluster, node: &str) {
+pub(crate) fn rejoin(cluster: &Cluster, node: &str) {
     cluster.wipe(node);
     cluster.edit_config(node, |config| config.replace("join = false", "join = true"));
     cluster.start_node(node, None);

@@ -9,7 +9,7 @@ use mq_protocol::message::Record;
 use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
 use mq_protocol::message::tag::tag_hash;
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, RETRY_PREFIX};
-use mq_store::{LogOffset, Term};
+use mq_store::Term;
 
 use super::consume::read::{self, StoredMessage};
 use super::{BrokerGroup, Lookup, TopicCheck, encode_command};
@@ -24,7 +24,7 @@ const DEAD_LETTER_DELAY_MS: u64 = 1_000;
 /// A consumer's request to get a message again later.
 pub(crate) struct SendBack<'a> {
     pub group: &'a str,
-    /// Of the message or pointer that the consumer was given.
+    /// The public offset of the message or pointer that the consumer was given.
     pub physical_offset: u64,
     /// The origin of a message that has no id of its own.
     pub fallback_id: &'a str,
@@ -65,7 +65,7 @@ impl BrokerGroup {
         let properties = Properties::parse(&properties).map_err(BrokerError::malformed_record)?;
         let now = self.raft.due_time().max(self.open()?.view.due_time());
         let command = SendBackCommand {
-            source_offset: request.physical_offset,
+            source_offset: stored.physical_offset.0,
             queue: Some(QueueRef { topic_id: topic.id, incarnation: topic.incarnation, queue: 0 }),
             target_offset: stored.target.0,
             target_size: stored.record.len() as u32,
@@ -85,7 +85,7 @@ impl BrokerGroup {
     ) -> Result<(Arc<Topic>, StoredMessage), BrokerError> {
         let probe = async || {
             let shared = self.open()?.view.shared();
-            let reading = tokio::task::spawn_blocking(move || read::probe(&shared, LogOffset(offset)));
+            let reading = tokio::task::spawn_blocking(move || read::probe(&shared, offset));
             let timed_out = |_| BrokerError::ReadTimeout { operation: "send-back" };
             tokio::time::timeout_at(deadline.into(), reading).await.map_err(timed_out)??
         };

@@ -16,7 +16,7 @@ use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::placement::rank;
 use mq_protocol::token::{RecallHandle, TransactionId};
 use mq_protocol::{headers, topic_type};
-use mq_store::Term;
+use mq_store::{LogOffset, Term};
 
 use super::placement::{self, message_group};
 use super::routing::{Target, lookup};
@@ -28,6 +28,7 @@ use crate::model::{
     RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, property,
     resource,
 };
+use crate::state::epochs::Epochs;
 use crate::state::{DEFAULT_QUEUES, WRITE};
 
 /// The result of a request and of each of its messages.
@@ -66,12 +67,13 @@ impl BrokerService {
             validate::topic(topic)?;
             let invalid = |_| InvalidRequest::BadRequest("the recall handle is not valid".to_owned());
             let handle = RecallHandle::decode(&request.recall_handle).map_err(invalid)?;
-            let message = ItemRef { index: handle.index, item: handle.item };
+            let RecallHandle { index, item, .. } = handle;
             let target = self.cluster.named_target(&handle.broker_group)?;
             let result = self.cluster.on_leader(cx, &target, &request, |group, term| async move {
                 let deadline = self.commit_by(cx);
                 let topic = group.require_topic(lookup(topic, false, term, deadline)).await?;
-                Ok(group.recall(&topic, message, term, deadline).await?)
+                let index = group.open()?.view.epochs().index(index).ok_or(BrokerError::SourceGone)?;
+                Ok(group.recall(&topic, ItemRef { index, item }, term, deadline).await?)
             });
             result.await
         })
@@ -201,6 +203,7 @@ impl BrokerService {
             .require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0))
             .await?;
         self.cluster.check_message_groups(&group.name, &topic, request, term, deadline).await?;
+        let epochs = group.open()?.view.epochs();
         let produce = Produce {
             topic,
             messages: &request.messages,
@@ -225,7 +228,8 @@ impl BrokerService {
         let stored = stored.filter_map(|(message, result)| Some((message, result.as_ref().ok()?.repeat)));
         self.metrics.stored(&group.name, &produce.topic, stored);
         let results = request.messages.iter().zip(results);
-        let results = results.map(|(message, result)| Ok(send_result(&group.name, message, &result?)));
+        let results =
+            results.map(|(message, result)| Ok(send_result(&group.name, &epochs, message, &result?)));
         Ok(results.collect())
     }
 
@@ -315,16 +319,16 @@ fn split_by_owner(copies: &[Route], messages: &[Message]) -> Option<Vec<Vec<usiz
 }
 
 /// Builds the result of a stored message. A duplicate gets the handles of the original.
-fn send_result(broker_group: &str, message: &Message, stored: &MessageResult) -> SendResult {
+fn send_result(broker_group: &str, epochs: &Epochs, message: &Message, stored: &MessageResult) -> SendResult {
     let queue_offset = Some(stored.queue_offset).filter(|offset| *offset != u64::MAX);
     let mut result = SendResult {
         queue_offset,
-        physical_offset: stored.item_offset,
+        physical_offset: epochs.public_offset(LogOffset(stored.item_offset)),
         queue_id: stored.queue,
         ..SendResult::default()
     };
     let Some(ItemRef { index, item }) = stored.item else { return result };
-    let broker_group = broker_group.to_owned();
+    let (broker_group, index) = (broker_group.to_owned(), epochs.public_index(index));
     match content_type(message) {
         MessageType::Transaction => {
             result.transaction_id = TransactionId { broker_group, index, item }.encode()

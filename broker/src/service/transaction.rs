@@ -5,7 +5,7 @@ use mq_protocol::token::TransactionId;
 
 use super::routing::lookup;
 use super::{BrokerService, serve, validate};
-use crate::group::transaction::End;
+use crate::group::transaction::{End, lost_transaction};
 use crate::model::{EndTransactionRequest, InvalidRequest, RequestContext, Result};
 
 impl BrokerService {
@@ -19,11 +19,12 @@ impl BrokerService {
             let target = self.cluster.named_target(&id.broker_group)?;
             let Some(commit) = request.commit else { return Ok(()) };
             let end = if commit { End::Commit } else { End::Rollback };
-            let message = ItemRef { index: id.index, item: id.item };
+            let TransactionId { index, item, .. } = id;
             let result = self.cluster.on_leader(cx, &target, &request, |group, term| async move {
                 let deadline = self.commit_by(cx);
                 let topic = group.require_topic(lookup(topic, false, term, deadline)).await?;
-                Ok(group.end_transaction(&topic, message, end, term, deadline).await?)
+                let index = group.open()?.view.epochs().index(index).ok_or_else(lost_transaction)?;
+                Ok(group.end_transaction(&topic, ItemRef { index, item }, end, term, deadline).await?)
             });
             result.await
         })

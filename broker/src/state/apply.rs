@@ -121,7 +121,7 @@ fn open_parts(
     let missing = queues.truncate_and_verify(&machine.tails(), &store.queue_ranges(), Arc::new(source))?;
     let rebuild = Rebuild::start(&queues, missing)?;
     let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
-    let records = RecordReader::new(log.clone(), &store.state());
+    let records = RecordReader::new(log.clone(), &store.state(), machine.groups.epochs.clone());
     let index = dispatch::index(fs, &dir, log.clone(), records.clone(), (meta.segment_size, applied_end))?;
     let applied = store.applied()?.unwrap_or_default();
     machine.catalog.write().opened_at(applied.index.0);
@@ -380,6 +380,10 @@ impl Apply for BrokerApply {
 
     fn required_level(&self) -> mq_raft::RequiredLevel {
         mq_protocol::command::required_level
+    }
+
+    fn recovery_marker(&self) -> Option<fn(mq_store::LogIndex, u64) -> Vec<mq_store::EncodedItem>> {
+        Some(super::epochs::marker)
     }
 
     fn checkpoints(&self) -> Option<Arc<StateStore>> {

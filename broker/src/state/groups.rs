@@ -11,6 +11,7 @@ use mq_store::{LogOffset, State, WriteBatch};
 use prost::Message;
 
 use super::catalog::{Exponential, SubscriptionGroup, full_name};
+use super::epochs::Epochs;
 use super::keys::{GROUPS, GroupRef, KeyReader};
 use super::topics::check_names;
 use super::types::{MachineError, load_family};
@@ -93,6 +94,8 @@ pub(crate) enum Changed {
 pub(crate) struct Groups {
     entries: Vec<Entry>,
     ids: BTreeMap<String, u32>,
+    /// Derived from the rows of deleted groups.
+    pub(super) epochs: Epochs,
 }
 
 impl Groups {
@@ -123,6 +126,9 @@ impl Groups {
             from_latest: record.from_latest,
             created_at: LogOffset(record.created_at),
         };
+        if !record.living {
+            self.epochs.observe(&group);
+        }
         self.entries.push(Entry { group: Arc::new(group), living: record.living });
         Some(())
     }
@@ -191,6 +197,9 @@ impl Groups {
         let group = Arc::clone(&entry.group);
         batch.put(GROUPS, &group.id.to_be_bytes(), &entry.record().encode_to_vec());
         let result = TopicResult { id: group.id, incarnation: group.incarnation, changed: true };
+        if !entry.living {
+            self.epochs.observe(&group);
+        }
         let changed = if entry.living { Changed::Put(group) } else { Changed::Deleted(group) };
         match self.entries.get_mut(result.id as usize - 1) {
             Some(old) => *old = entry,

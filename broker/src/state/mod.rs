@@ -12,6 +12,7 @@ mod dedup;
 pub(crate) mod delivery;
 mod describe;
 pub(crate) mod dispatch;
+pub(crate) mod epochs;
 mod groups;
 pub(crate) mod keys;
 mod locks;

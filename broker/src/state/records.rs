@@ -8,6 +8,7 @@ use mq_protocol::message::Relocation;
 use mq_store::commit_log::ReadHint;
 use mq_store::{CommitLog, ItemRead, LogOffset, State, StoreError};
 
+use super::epochs::Epochs;
 use super::pins::moved_to;
 
 /// Reads log items; a relocated record appears as the original item. Cheap to clone.
@@ -16,6 +17,7 @@ pub(crate) struct RecordReader {
     log: CommitLog,
     /// Weak, so that a stale reader cannot keep RocksDB open when the group is reopened.
     state: Weak<dyn State>,
+    pub epochs: Epochs,
 }
 
 impl fmt::Debug for RecordReader {
@@ -25,8 +27,8 @@ impl fmt::Debug for RecordReader {
 }
 
 impl RecordReader {
-    pub(crate) fn new(log: CommitLog, state: &Arc<dyn State>) -> Self {
-        Self { log, state: Arc::downgrade(state) }
+    pub(crate) fn new(log: CommitLog, state: &Arc<dyn State>, epochs: Epochs) -> Self {
+        Self { log, state: Arc::downgrade(state), epochs }
     }
 
     /// Returns the item if it is cached in memory at its original offset.

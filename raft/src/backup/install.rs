@@ -11,15 +11,15 @@ use mq_protocol::cluster::{BackupGroup, SnapshotPart};
 use mq_runtime::random::Random;
 use mq_store::snapshot::{Manifest, PartWriter, Staging, state_digests};
 use mq_store::{
-    AppendEntry, Backend, BodyBuilder, CommitLog, CommitLogConfig, EncodedItem, EntryId, FileSystem,
-    FrameKind, GroupFiles, GroupMeta, LogEntry, State, StateStore, StoreError,
+    Backend, CommitLog, CommitLogConfig, EncodedItem, EntryId, FileSystem, GroupFiles, GroupMeta, State,
+    StateStore, StoreError,
 };
 use prost::Message;
 
 use super::records::Reader;
 use crate::config::GroupConfig;
 use crate::log::{open_log, vote};
-use crate::recovery::durably;
+use crate::recovery::{append_commands, durably};
 use crate::snapshot::manifest::Incoming;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -83,15 +83,9 @@ impl Installed {
 
     /// Appends commands, which the restored group applies before it serves, and closes the directory.
     pub(super) fn close(self, commands: &[EncodedItem]) -> Result<(), StoreError> {
-        let times = self.log.last_items(None)?;
-        let (store_time, lease_time) = times.map_or((0, 0), |times| (times.store_time, times.lease_time));
-        for (command, index) in commands.iter().zip(self.last.index.0 + 1..) {
-            let mut body = BodyBuilder::new();
-            body.push(command);
-            let entry =
-                LogEntry::new(FrameKind::Items, EntryId::new(self.last.term.0, index), body.finish().body);
-            let entry = LogEntry { store_time, lease_time, count: 1, ..entry };
-            durably(|done| self.log.append(vec![AppendEntry { entry, expected_head_crc: None }], done))?;
+        let mut last = self.last;
+        for command in commands.chunks(1) {
+            last = append_commands(&self.log, last, command)?;
         }
         self.log.stop();
         Ok(())

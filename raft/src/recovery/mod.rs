@@ -17,10 +17,13 @@ use std::time::Duration;
 use mq_protocol::feature_level::LATEST;
 use mq_runtime::random::Random;
 use mq_store::commit_log::{FlushCallback, FrameKind};
-use mq_store::{CommitLog, EntryId, FileSystem, GroupFiles, GroupMeta, LogIndex, StoreError, VoteRecord};
+use mq_store::{
+    AppendEntry, BodyBuilder, CommitLog, EncodedItem, EntryId, FileSystem, GroupFiles, GroupMeta, LogEntry,
+    LogIndex, StoreError, VoteRecord,
+};
 
 pub use self::lineage::supersedes;
-use crate::apply::{ApplyDeps, MakeApply, RetentionFloor};
+use crate::apply::{ApplyDeps, MakeApply, RecoveryMarker, RetentionFloor};
 use crate::config::{GroupConfig, LATER_IDS, Role};
 use crate::error::{ApplyError, StartError};
 use crate::log::open_log;
@@ -50,6 +53,7 @@ pub struct Recovery {
     log: CommitLog,
     last: EntryId,
     members: Members,
+    marker: Option<RecoveryMarker>,
 }
 
 impl Recovery {
@@ -91,7 +95,7 @@ impl Recovery {
             (None, None) => return Err(empty()),
         };
         feature_level::check_supported(feature_level::from_members(&members), LATEST)?;
-        Ok(Self { config: config.clone(), files, log, last, members })
+        Ok(Self { config: config.clone(), files, log, last, members, marker: state.recovery_marker() })
     }
 
     fn meta(&self) -> GroupMeta {
@@ -105,9 +109,9 @@ impl Recovery {
     /// Fails if the disk does. The recovery can then be repeated.
     pub fn take_over(self, origin: Origin, random: &Random) -> Result<String, StartError> {
         let GroupMeta { group_uuid, store_id, .. } = self.meta();
-        let Self { config, files, log, last, members } = self;
+        let Self { config, files, log, last, members, marker } = self;
         let own = config.me()?;
-        let index = last.index.0 + 1;
+        let index = last.index.0 + 1 + u64::from(marker.is_some());
         let id = LATER_IDS + index;
         let term = files.vote().map_or(0, |vote| vote.term).max(last.term.0) + SKIPPED_TERMS;
         let uuid = lineage::successor(&fence::load(&files)?.unwrap_or(group_uuid), origin, random);
@@ -141,6 +145,10 @@ impl Recovery {
             log.save_vote(VoteRecord { term, node: id, committed: false }, done);
             Ok(())
         })?;
+        // Before the membership, so that the node cannot lead without it.
+        if let Some(marker) = marker {
+            append_commands(&log, last, &marker(LogIndex(last.index.0 + 1), random.u64()))?;
+        }
         let entry = Entry {
             log_id: LogId::new_term_index(term, index),
             payload: Payload::Membership(EncodedMembers::encode(members.clone())),
@@ -168,6 +176,24 @@ fn last_logged_members(log: &CommitLog, applied: Option<EntryId>) -> Result<Opti
     }
     let decoded = newest.map(|body| codec::decode(&body)).transpose();
     Ok(decoded.map_err(|error| ApplyError::Other(error.to_string()))?)
+}
+
+/// Durably appends one entry after `last`, in the same term and without advancing the group's clocks. Returns its id.
+pub(crate) fn append_commands(
+    log: &CommitLog,
+    last: EntryId,
+    commands: &[EncodedItem],
+) -> Result<EntryId, StoreError> {
+    let (store_time, lease_time) =
+        log.last_items(None)?.map_or((0, 0), |times| (times.store_time, times.lease_time));
+    let (id, mut body) = (EntryId::new(last.term.0, last.index.0 + 1), BodyBuilder::new());
+    for command in commands {
+        body.push(command);
+    }
+    let entry = LogEntry::new(FrameKind::Items, id, body.finish().body);
+    let entry = LogEntry { store_time, lease_time, count: commands.len() as u32, ..entry };
+    durably(|done| log.append(vec![AppendEntry { entry, expected_head_crc: None }], done))?;
+    Ok(id)
 }
 
 /// Submits an operation to the log writer and waits until it is durable.

@@ -11,14 +11,16 @@ use mq_remoting::{Frame, Rejection, request};
 use super::{Call, Leader, Result, record};
 use crate::group::transaction::{End, HalfRef};
 use crate::model::CheckTransactionRequest;
+use crate::state::epochs::SHORT_INDEX_BITS;
 
 /// The bits of a table offset that hold the item number. A log entry has fewer items than that.
-const ITEM_BITS: u32 = 20;
+const ITEM_BITS: u32 = u64::BITS - SHORT_INDEX_BITS;
 const UNKNOWN: i32 = 0;
 const COMMIT: i32 = 8;
 const ROLLBACK: i32 = 12;
 
-/// Returns the number that a producer gets as the queue offset of a half message, and repeats to end it.
+/// Returns the number that a producer gets as the queue offset of a half message, and repeats to end it. The high bits
+/// of the index are dropped; the physical offset supplies them.
 pub(super) fn table_offset(id: &TransactionId) -> u64 {
     id.index << ITEM_BITS | u64::from(id.item)
 }

@@ -110,7 +110,7 @@ impl ConsumeService {
             self.propose(term, vec![encode_item(command::CHANGE_INVISIBLE, &change)], deadline).await?;
         let result = results.first().cloned().unwrap_or_default();
         check_handle_result(&result)?;
-        handle.deliver_index = result.deliver_index;
+        handle.deliver_index = self.view.epochs().public_index(result.deliver_index);
         Ok(handle.encode())
     }
 

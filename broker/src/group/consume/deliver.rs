@@ -91,6 +91,7 @@ impl ConsumeService {
         };
         loaded.sort_unstable_by_key(|loaded| (loaded.queue, loaded.offset));
         let mut deliveries = Vec::with_capacity(accepted.len());
+        let epochs = self.view.epochs();
         for Accepted { queue, offset, attempt, deliver_index } in accepted {
             let Ok(found) =
                 loaded.binary_search_by_key(&(queue, offset), |loaded| (loaded.queue, loaded.offset))
@@ -109,7 +110,7 @@ impl ConsumeService {
                 incarnation: queue.incarnation,
                 queue: queue.queue,
                 position: offset,
-                deliver_index,
+                deliver_index: epochs.public_index(deliver_index),
             };
             let delivery = stored.delivery(queue.queue, offset, attempt);
             deliveries.push(Delivery { receipt_handle: handle.encode(), invisible_ms, ..delivery });

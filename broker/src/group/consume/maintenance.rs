@@ -133,7 +133,8 @@ impl ConsumeService {
         let items = local.filter_map(|handle| {
             let key = progress_key(handle);
             let entry = deliveries.progress(&key)?.in_flight.get(&handle.position)?;
-            let current = entry.deliver_index == handle.deliver_index && now < entry.invisible_end;
+            let public_index = shared.records.epochs.public_index(entry.deliver_index);
+            let current = public_index == handle.deliver_index && now < entry.invisible_end;
             let unconfirmed = entry.auto_renew && !entry.received;
             (current && unconfirmed).then(|| self.renewal(key, handle.position, entry, now))
         });

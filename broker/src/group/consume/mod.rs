@@ -197,7 +197,8 @@ impl ConsumeService {
         self.view.topic(namespace, name).ok_or_else(|| BrokerError::UnknownTopic { topic: name.to_owned() })
     }
 
-    /// Decodes a receipt handle and checks that it belongs to this broker group and subscription.
+    /// Decodes a receipt handle and checks that it belongs to this broker group and subscription. The result has the real
+    /// log index instead of the public one.
     fn decode_handle(
         &self,
         text: &str,
@@ -217,6 +218,9 @@ impl ConsumeService {
         if handle.topic_id != resolved.topic.id {
             return Err(invalid("it belongs to another topic"));
         }
-        Ok(handle)
+        let deliver_index = self.view.epochs().index(handle.deliver_index);
+        let deliver_index =
+            deliver_index.ok_or_else(|| invalid("its delivery was lost in a restore or forced recovery"))?;
+        Ok(ReceiptHandle { deliver_index, ..handle })
     }
 }

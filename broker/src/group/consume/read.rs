@@ -10,6 +10,7 @@ use mq_store::commit_log::ReadHint;
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
 use crate::model::{BrokerError, Delivery};
+use crate::state::epochs::Epochs;
 use crate::state::{RecordReader, Shared, StateView, Topic};
 
 /// A stored message as seen from one queue.
@@ -21,6 +22,10 @@ pub(crate) struct StoredMessage {
     pub physical_offset: LogOffset,
     /// Physical offset of the original item's body, which a new pointer to this record must refer to.
     pub target: LogOffset,
+    /// `physical_offset` as clients see it.
+    pub public_offset: u64,
+    /// `target` as clients see it.
+    pub public_target: u64,
     /// Encoded properties with which a pointer overrides those of the record. Empty if there are none.
     pub overlay: Bytes,
     /// Delivery attempts made before the message entered this queue.
@@ -35,7 +40,7 @@ impl StoredMessage {
             overlay: self.overlay.clone(),
             queue_id,
             queue_offset,
-            physical_offset: self.physical_offset.0,
+            physical_offset: self.public_offset,
             store_time_ms: self.store_time,
             attempt: attempt.saturating_add(self.attempts_before),
             ..Delivery::default()
@@ -127,8 +132,10 @@ pub(super) async fn read_best_effort(
 
 async fn read_each(records: &RecordReader, offsets: Vec<LogOffset>) -> Result<Vec<ReadResult>, BrokerError> {
     let mut hint = ReadHint::default();
-    let cached: Vec<ReadResult> =
-        offsets.iter().map(|offset| resolve(*offset, |at| Ok(records.read_cached(at, &mut hint)))).collect();
+    let cached: Vec<ReadResult> = offsets
+        .iter()
+        .map(|offset| resolve(&records.epochs, *offset, |at| Ok(records.read_cached(at, &mut hint))))
+        .collect();
     if !cached.iter().any(|found| matches!(found, Ok(None))) {
         return Ok(cached);
     }
@@ -149,7 +156,7 @@ pub(super) fn read_inline(
     offset: LogOffset,
     may_block: bool,
 ) -> Result<Option<StoredMessage>, ReadError> {
-    match resolve(offset, |at| Ok(records.read_cached(at, &mut ReadHint::default())))? {
+    match resolve(&records.epochs, offset, |at| Ok(records.read_cached(at, &mut ReadHint::default())))? {
         Some(stored) => Ok(Some(stored)),
         None if may_block => Ok(read_one(records, offset)?),
         None => Err(ReadError::WouldBlock),
@@ -161,15 +168,16 @@ pub(crate) fn read_one(
     records: &RecordReader,
     offset: LogOffset,
 ) -> Result<Option<StoredMessage>, BrokerError> {
-    resolve(offset, |at| records.read(at))
+    resolve(&records.epochs, offset, |at| records.read(at))
 }
 
-/// Like [`read_one`], for an offset from a client: returns `None` unless a queue has a message there. The topic is
+/// Like [`read_one`], for a public offset from a client: returns `None` unless a queue has a message there. The topic is
 /// that of the queue.
 pub(crate) fn probe(
     shared: &Shared,
-    offset: LogOffset,
+    public_offset: u64,
 ) -> Result<Option<(Arc<Topic>, StoredMessage)>, BrokerError> {
+    let Some(offset) = shared.records.epochs.offset(public_offset) else { return Ok(None) };
     let Some(item) = shared.records.probe(offset)? else { return Ok(None) };
     let Some((queue, _)) = locate(shared, offset, &item)? else { return Ok(None) };
     let topic = shared.catalog.read().topic_by_id(queue.topic_id);
@@ -253,6 +261,7 @@ pub(super) fn binary_search<E>(
 
 /// Returns the message that the item at `offset` holds or points to, or `None` if `read_item` misses either.
 fn resolve(
+    epochs: &Epochs,
     offset: LogOffset,
     mut read_item: impl FnMut(LogOffset) -> Result<Option<ItemRead>, StoreError>,
 ) -> ReadResult {
@@ -275,5 +284,14 @@ fn resolve(
         return Err(unexpected("consume queue unit", item.kind));
     }
     let record = MessageItem::parse(&item.body, item.flags).map_err(|error| corrupt(&error))?.record;
-    Ok(Some(StoredMessage { record, store_time, physical_offset: offset, target, overlay, attempts_before }))
+    Ok(Some(StoredMessage {
+        record,
+        store_time,
+        physical_offset: offset,
+        target,
+        public_offset: epochs.public_offset(offset),
+        public_target: epochs.public_offset(target),
+        overlay,
+        attempts_before,
+    }))
 }

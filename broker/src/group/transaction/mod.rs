@@ -50,7 +50,7 @@ pub enum End {
     Rollback,
 }
 
-/// A half message as a remoting producer names it.
+/// A half message as a remoting producer names it: by its short public index and its public offset.
 #[derive(Clone, Copy)]
 pub(crate) struct HalfRef<'a> {
     pub message: ItemRef,
@@ -68,8 +68,9 @@ impl BrokerGroup {
         term: Term,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let Some(half) = self.half(ItemId { index: named.message.index, item: named.message.item }).await?
-        else {
+        let real = self.open()?.view.epochs().item(named.message.index, named.physical_offset);
+        let ((index, named_offset), item) = (real.ok_or_else(lost_transaction)?, named.message.item);
+        let Some(half) = self.half(ItemId { index, item }).await? else {
             return Ok(());
         };
         let (view, offset) = (&self.open()?.view, half.target.unit.offset);
@@ -79,12 +80,12 @@ impl BrokerGroup {
             return Ok(());
         };
         (named.authorize)(&topic)?;
-        if offset.0 != named.physical_offset
+        if offset != named_offset
             || properties::find(&stored.properties()?, name::PRODUCER_GROUP) != Some(named.producer_group)
         {
             return Ok(already_ended("its offset or producer group does not match the half message")?);
         }
-        Ok(self.end_transaction(&topic, named.message, end, term, deadline).await?)
+        Ok(self.end_transaction(&topic, ItemRef { index, item }, end, term, deadline).await?)
     }
 
     /// Ends a transaction. The first decision wins: repeating it succeeds, and the opposite one is rejected.
@@ -150,6 +151,10 @@ impl BrokerGroup {
         let entry = blocking(move || halves.get(id)).await?;
         entry.map(|entry| decode_half(&entry)).transpose()
     }
+}
+
+pub(crate) fn lost_transaction() -> BrokerError {
+    BrokerError::TransactionOver { how: "it was lost in a restore or forced recovery" }
 }
 
 fn already_ended(how: &'static str) -> Result<(), BrokerError> {
@@ -342,11 +347,11 @@ impl TransactionChecker {
         let records = self.group.open()?.view.shared().records.clone();
         let stored = read::read(&records, vec![half.target.unit.offset]).await?.pop().flatten();
         let Some(stored) = stored else { return Ok(None) };
-        let broker_group = self.group.name.clone();
+        let (broker_group, index) = (self.group.name.clone(), records.epochs.public_index(id.index));
         let properties = stored.properties()?;
         Ok(Some(CheckTransactionRequest {
             topic: resource(&topic.namespace, &topic.name),
-            transaction_id: TransactionId { broker_group, index: id.index, item: id.item }.encode(),
+            transaction_id: TransactionId { broker_group, index, item: id.item }.encode(),
             half_message: stored.delivery(half.target.queue.queue, 0, half.checks + 1),
             client_id: properties::find(&properties, name::PRODUCER_GROUP).map(str::to_owned),
         }))

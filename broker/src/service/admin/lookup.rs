@@ -63,7 +63,7 @@ impl AdminService {
         Ok(search(group, &request, deadline).await?.hits)
     }
 
-    /// On the leader, returns the message at an untrusted physical offset. The offset of a delayed or transactional
+    /// On the leader, returns the message at an untrusted public offset. The offset of a delayed or transactional
     /// message, which its send returned, resolves once a pointer has put the message in its queue.
     pub(crate) async fn message_at(
         &self,
@@ -75,7 +75,8 @@ impl AdminService {
         if let Some(hit) = self.search_messages(group, request, deadline).await?.pop() {
             return Ok(Some(hit));
         }
-        let (shared, offset) = (group.open()?.view.shared(), LogOffset(offset));
+        let shared = group.open()?.view.shared();
+        let Some(offset) = shared.records.epochs.offset(offset) else { return Ok(None) };
         let query = tokio::task::spawn_blocking(move || query_for_record(&shared, offset)).await;
         let Some(query) = query.map_err(BrokerError::from)?.map_err(BrokerError::from)? else {
             return Ok(None);
@@ -190,8 +191,8 @@ impl Query {
         let mut found = Found::default();
         match (&self.by, &self.topic) {
             (By::LogOffset(offset), _) => {
-                let offset = LogOffset(*offset);
-                if offset < shared.index.applied()
+                if let Some(offset) = shared.records.epochs.offset(*offset)
+                    && offset < shared.index.applied()
                     && let Some(item) = shared.log.item_at(offset)?
                 {
                     self.collect_match(shared, offset, &item, &mut found)?;

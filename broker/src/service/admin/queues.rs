@@ -219,22 +219,22 @@ pub(super) async fn queue_records(
 }
 
 fn queue_record(stored: &StoredMessage, offset: u64, raw: bool) -> Result<QueueRecord, BrokerError> {
-    let log_offset = stored.physical_offset;
+    let log_offset = stored.public_offset;
     let parsed = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
     let encoded = stored.properties()?;
     let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;
     let message_id = properties.get(name::UNIQ_KEY).unwrap_or_default().to_owned();
     let mut found = QueueRecord {
         offset,
-        log_offset: log_offset.0,
-        record_offset: stored.target.0,
+        log_offset,
+        record_offset: stored.public_target,
         store_time: stored.store_time,
         message_id,
         ..QueueRecord::default()
     };
     if raw {
         let mut record = stored.record.to_vec();
-        fill_positions(&mut record, offset, log_offset.0, stored.store_time)
+        fill_positions(&mut record, offset, log_offset, stored.store_time)
             .map_err(BrokerError::malformed_record)?;
         found.record = record.into();
     } else {

@@ -62,6 +62,6 @@ fn transaction_info(shared: &Shared, entry: &Entry) -> Result<Option<GivenUp>, B
         keys: properties.keys(),
         checks: half.checks,
         store_time: stored.store_time,
-        log_offset: offset.0,
+        log_offset: stored.public_offset,
     }))
 }

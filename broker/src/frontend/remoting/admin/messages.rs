@@ -44,7 +44,9 @@ pub(super) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         );
     }
     // A search waits until the index covers everything that is stored.
-    let indexed = (call.service().clock.wall_ms(), leader.group.open()?.view.shared().index.applied().0);
+    let view = &leader.group.open()?.view;
+    let indexed =
+        (call.service().clock.wall_ms(), view.epochs().public_offset(view.shared().index.applied()));
     let response =
         Frame::ok().with("indexLastUpdateTimestamp", indexed.0).with("indexLastUpdatePhyoffset", indexed.1);
     Ok(response.with_body(body))

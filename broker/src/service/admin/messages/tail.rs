@@ -1,7 +1,7 @@
 //! Reads all queues of a topic in the order of the log.
 //!
 //! A position is a physical offset: the messages before it are those whose items lie below it. All members have the same
-//! log, so a reader that continues on another leader sees no gap and no duplicate.
+//! log, so a reader that continues on another leader sees no gap and no duplicate. Requests and responses carry public offsets.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -59,6 +59,8 @@ impl AdminService {
                 record: Some(record),
             });
             let purged = start < view.floor().offset.0;
+            let [start, next] =
+                [start, next].map(|position| view.epochs().public_offset(LogOffset(position)));
             Ok(ReadTopicResponse {
                 result: Some(ok(false)),
                 messages: messages.collect(),
@@ -113,11 +115,7 @@ impl Scan {
         let end = self.view.shared().index.applied().0;
         let start = match start {
             None => end,
-            Some(Start::Position(position)) if position > end => {
-                let detail = format!("position {position} is beyond the end of the log, {end}");
-                return Err(BrokerError::Invalid { detail });
-            }
-            Some(Start::Position(position)) => position,
+            Some(Start::Position(position)) => self.resolve(position, end)?,
             Some(Start::StoreTime(time)) => self.position_at(time, end)?,
         };
         let whole = if self.backward { 0..start } else { start..end };
@@ -135,6 +133,19 @@ impl Scan {
             }
         }
         Ok(page)
+    }
+
+    fn resolve(&self, public: u64, end: u64) -> Result<u64, BrokerError> {
+        let epochs = self.view.epochs();
+        let detail = match epochs.position(public) {
+            Some(LogOffset(position)) if position <= end => return Ok(position),
+            Some(_) => {
+                let end = epochs.public_offset(LogOffset(end));
+                format!("position {public} is beyond the end of the log, {end}")
+            }
+            None => format!("position {public} was lost in a restore or forced recovery"),
+        };
+        Err(BrokerError::Invalid { detail })
     }
 
     fn position_at(&self, time: u64, end: u64) -> Result<u64, BrokerError> {
