@@ -1,4 +1,4 @@
-//! Rolling upgrade from the previous release, under load. See `tests/README.md`.
+//! Rolling upgrade from an earlier release, under load. See `tests/README.md`.
 
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
@@ -9,13 +9,14 @@ use std::thread::{JoinHandle, sleep};
 use std::time::Duration;
 
 use mq_tests::{
-    Background, Cluster, CommandExt, assert_exactly_once, bin_dir, bin_dir_from, command, wait_until,
+    Background, Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, bin_dir_from, command, wait_for,
+    wait_until,
 };
 use serde_json::Value;
 
 use crate::{array, raft_groups};
 
-const OLD_LEVEL: u64 = 1;
+const BASE_LEVEL: u64 = mq_protocol::feature_level::BASE as u64;
 const NEW_LEVEL: u64 = mq_protocol::feature_level::LATEST as u64;
 const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 const INVISIBLE_SECONDS: u64 = 10;
@@ -66,6 +67,8 @@ struct Upgrade {
     cluster: Cluster,
     old: PathBuf,
     new: PathBuf,
+    /// The feature level at which the old release founded the cluster.
+    old_level: u64,
     steps: u32,
 }
 
@@ -76,7 +79,12 @@ impl Upgrade {
             cluster.edit_config(&node, |config| config.replace("127.0.0.1", "localhost"));
         }
         cluster.start_all();
-        let mut upgrade = Self { traffic: Vec::new(), cluster, old: old.into(), new: new.into(), steps: 0 };
+        let old_level = wait_for("the feature level is known", TIMEOUT, || {
+            cluster.admin_from(new, "feature-level show").try_json()?["groups"][0]["level"].as_u64()
+        });
+        assert!(old_level < NEW_LEVEL, "the old release already has level {old_level}");
+        let mut upgrade =
+            Self { traffic: Vec::new(), cluster, old: old.into(), new: new.into(), old_level, steps: 0 };
         upgrade.wait_in_sync();
         let cluster = &upgrade.cluster;
         for topic in ["normal-old", "normal-new"] {
@@ -131,7 +139,7 @@ impl Upgrade {
     /// Makes the name server and the broker with this number the leaders of all groups.
     fn lead(&self, number: u32) {
         wait_until(&format!("n{number} and b{number} are the leaders"), || {
-            // The old release rejects a transfer to the current leader, so only the resulting state counts.
+            // The first release rejects a transfer to the current leader, so only the resulting state counts.
             let _ = self.cluster.admin(&format!("transferLeader --nameServers --member n{number}")).output();
             for group in BROKER_GROUPS {
                 let _ =
@@ -198,7 +206,7 @@ impl Upgrade {
     fn assert_raise_rejected(&self, blockers: &[&str], reason: &str) {
         let error = self.new_admin("feature-level raise").exits(5, reason);
         assert!(blockers.iter().any(|node| error.contains(node)), "none of {blockers:?} is named: {error}");
-        self.wait_for_level(OLD_LEVEL);
+        self.wait_for_level(self.old_level);
     }
 
     fn assert_old_version_rejects_data(&self) {
@@ -207,10 +215,14 @@ impl Upgrade {
         for (node, program) in [("n1", "mqnamesrv"), ("b1", "mqbroker")] {
             let mut server = command(self.old.join(program), "--config");
             let output = server.arg(self.cluster.path(node, "config.toml")).output().expect("spawns");
-            // After reporting the error, that release can crash in RocksDB's exit handlers (SIGABRT or SIGSEGV).
-            let crashed = matches!(output.status.signal(), Some(6 | 11));
-            assert!(output.status.code() == Some(1) || crashed, "{output:?}");
-            assert!(String::from_utf8_lossy(&output.stderr).contains("malformed role 1001"), "{output:?}");
+            let (code, error) = match self.old_level {
+                BASE_LEVEL => (1, "malformed role 1001".to_owned()),
+                _ => (2, format!("feature level {NEW_LEVEL}")),
+            };
+            // After reporting the error, the first release can crash in RocksDB's exit handlers (SIGABRT or SIGSEGV).
+            let crashed = self.old_level == BASE_LEVEL && matches!(output.status.signal(), Some(6 | 11));
+            assert!(output.status.code() == Some(code) || crashed, "{output:?}");
+            assert!(String::from_utf8_lossy(&output.stderr).contains(&error), "{output:?}");
             self.cluster.start_node(node, Some(&self.new));
         }
     }
@@ -250,11 +262,11 @@ impl Upgrade {
 }
 
 #[test]
-#[ignore = "long; needs the previous release in MQ_OLD_BIN"]
-fn rolling_upgrade_from_the_previous_release() {
+#[ignore = "long; needs an earlier release in MQ_OLD_BIN"]
+fn rolling_upgrade_from_an_earlier_release() {
     let (old, new) = (bin_dir_from("MQ_OLD_BIN"), bin_dir());
-    let old_level = format!("level {OLD_LEVEL}");
     let mut upgrade = Upgrade::start(&old, &new);
+    let old_level = format!("level {}", upgrade.old_level);
     upgrade.end_step("all nodes run the old release");
 
     upgrade.lead(3);
@@ -287,7 +299,7 @@ fn rolling_upgrade_from_the_previous_release() {
     upgrade.cluster.start_node("b3", Some(&new));
     upgrade.end_step("all nodes upgraded");
 
-    upgrade.wait_for_level(OLD_LEVEL);
+    upgrade.wait_for_level(upgrade.old_level);
     upgrade.new_admin("feature-level raise").run();
     upgrade.wait_for_level(NEW_LEVEL);
     let topics = upgrade.new_admin("topic list").json();
