@@ -35,8 +35,8 @@ pub(crate) fn warn_of_client_offsets(time: &str) {
         "warning: new messages reuse the queue offsets of lost ones, so a consumer that stores its own offsets can skip them.\n\
          - Broadcasting push consumers: while they run, use `mqadmin resetOffsetByTime -g GROUP -t TOPIC -s TIME`.\n\
          - Broadcasting pull consumers, and applications that store offsets elsewhere: seek to TIME.\n\
-         - If `mqadmin feature-level show` reports a level below {SUBSCRIPTIONS}: restart all remoting and pull consumers \
-         before producers resume.\n\
+         - If `mqadmin feature-level show` reports a level below {SUBSCRIPTIONS}: raise it only after the running \
+         consumers have resumed, and restart gRPC clients that commit with UpdateOffset.\n\
          TIME is {time}, or earlier."
     );
 }

@@ -65,7 +65,7 @@ impl GroupQueue {
         consumer.reset(names, Some(self.queue), ResetTo::Offset(offset), deadline).await.map(drop)
     }
 
-    /// Fences a group without a cursor if a consumer at `offset` would miss messages.
+    /// Fences the group if a consumer at `offset` would miss messages.
     pub(super) async fn correct_start(
         &self,
         consumer: &ConsumeService,

@@ -44,8 +44,6 @@ pub struct BrokerApply {
     batch: WriteBatch,
     /// End and chain value of the newest frame applied by this process.
     last: Option<(LogOffset, u32)>,
-    /// Term of the newest applied frame.
-    term: u64,
     checkpoints: Checkpoints,
     /// Tells Raft how far the log may be purged.
     retention: RetentionFloor,
@@ -176,7 +174,6 @@ fn open_parts(
         _rebuild: rebuild,
         batch: WriteBatch::new(),
         last: None,
-        term: applied.term.0,
         checkpoints: Checkpoints::default(),
         retention,
     };
@@ -208,9 +205,6 @@ impl BrokerApply {
             feature_level: frame.feature_level,
         };
         self.machine.begin_frame(head, &mut self.batch);
-        if frame.id.term.0 >= std::mem::replace(&mut self.term, frame.id.term.0) + 1_000_000 {
-            self.machine.deliveries.lock().recover(self.term, head, &mut self.batch);
-        }
         match frame.kind {
             FrameKind::Items => {
                 self.machine.apply_frame(head, &frame.body, &mut self.batch, effects).map_err(apply_error)

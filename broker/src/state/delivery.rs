@@ -34,7 +34,6 @@ pub(crate) use self::in_flight::InFlight;
 pub(super) use self::message_groups::decode_waiting;
 pub(crate) use self::message_groups::{MessageGroups, NO_MESSAGE_GROUP, message_group_hash};
 pub(crate) use self::progress::{Moved, Progress};
-pub(crate) use self::pull::Recovery;
 pub(crate) use self::skips::SkipReason;
 use self::skips::Skips;
 use self::subscriptions::Subscriptions;
@@ -72,7 +71,6 @@ pub(crate) struct Deliveries {
     records_subscriptions: bool,
     subscriptions: Subscriptions,
     skips: Skips,
-    recovery: Option<Recovery>,
 }
 
 impl Deliveries {
@@ -80,7 +78,6 @@ impl Deliveries {
         let mut loaded = Self {
             subscriptions: Subscriptions::load(state)?,
             skips: Skips::load(state)?,
-            recovery: Recovery::load(state)?,
             ..Self::default()
         };
         load_family(state, CURSORS, |key, value| {

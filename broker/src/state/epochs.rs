@@ -52,11 +52,15 @@ fn parse_marker(group: &SubscriptionGroup) -> Option<(u64, u64)> {
     index.parse().ok().zip(seed.parse().ok())
 }
 
+pub(super) fn is_marker(group: &SubscriptionGroup) -> bool {
+    parse_marker(group).is_some()
+}
+
 #[derive(Clone, Copy, Debug, Default)]
-struct Epoch {
-    first_index: u64,
-    first_offset: u64,
-    shift: u64,
+pub(crate) struct Epoch {
+    pub first_index: u64,
+    pub first_offset: u64,
+    pub shift: u64,
 }
 
 /// The epochs of a broker group, oldest first. Clones share them.
@@ -73,6 +77,11 @@ impl StateView {
     /// Returns the recovery epochs. A leader knows all of them, and a follower those of the entries that it has applied.
     pub(crate) fn epochs(&self) -> Epochs {
         self.shared().records.epochs.clone()
+    }
+
+    /// Returns the epoch of the last restore or forced recovery.
+    pub(crate) fn recovery(&self) -> Option<Epoch> {
+        self.epochs().0.load()[1..].last().copied()
     }
 }
 

@@ -26,7 +26,6 @@
 //!                   "group_deleted/", namespace%name          store time u64
 //!                   "skip_count/", subscription key           by reset u64, by restore u64
 //!                   "skip_range/", cursor key, offset u64     end u64, by restore u8
-//!                   "recovery"                                term u64, physical offset u64
 //!
 //! schedules (see `schedule`), by id and by time:
 //! delayed, timers            delayed messages and send-backs, by due time; see `pointers`, `send_back`
@@ -124,7 +123,6 @@ pub(crate) const SUBSCRIPTION_PREFIX: &[u8] = b"subscription/";
 pub(crate) const GROUP_DELETED_PREFIX: &[u8] = b"group_deleted/";
 pub(crate) const SKIP_COUNT_PREFIX: &[u8] = b"skip_count/";
 pub(crate) const SKIP_RANGE_PREFIX: &[u8] = b"skip_range/";
-pub(crate) const RECOVERY: &[u8] = b"recovery";
 
 /// Reads big-endian numbers from the front of a slice.
 #[derive(Clone, Copy)]

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::catalog::{Catalog, ChangedTopics, SubscriptionGroup, Topic};
-use super::delivery::{Deliveries, Recovery};
+use super::delivery::Deliveries;
 use super::dispatch::Arrivals;
 use super::keys::{ProgressKey, SubscriptionKey};
 use super::locks;
@@ -266,11 +266,6 @@ impl StateView {
     ) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, T)> {
         let resolved = |(key, value)| self.resolve(key).map(|(group, topic)| (group, topic, value));
         entries.into_iter().filter_map(resolved).collect()
-    }
-
-    /// Returns the last restore or forced recovery.
-    pub(crate) fn recovery(&self) -> Option<Recovery> {
-        self.shared().deliveries.lock().recovery()
     }
 
     /// Returns whether a pending message or a retained pointer pins a record below `floor`. Blocks on disk

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use lru::LruCache;
 use mq_protocol::cluster::{SubscriptionCommand, SubscriptionState};
-use mq_store::QueueId;
+use mq_store::{LogOffset, QueueId};
 use parking_lot::Mutex;
 
 use super::{ConsumeService, first_stored_at, read};
@@ -63,8 +63,11 @@ fn first_reused(view: &StateView, queue: QueueId) -> Result<Option<u64>, BrokerE
     if queue.incarnation > 1 && view.queue_range(queue).0 == 0 {
         return Ok(Some(0));
     }
-    let recovery = view.recovery().filter(|recovery| recovery.offset >= view.floor().offset);
-    recovery.map(|recovery| read::first_from(view, queue, recovery.offset)).transpose()
+    let recovered_at = view.recovery().map(|epoch| LogOffset(epoch.first_offset));
+    recovered_at
+        .filter(|at| *at >= view.floor().offset)
+        .map(|at| read::first_from(view, queue, at))
+        .transpose()
 }
 
 impl ConsumeService {
@@ -161,7 +164,7 @@ impl ConsumeService {
         self.queries.0.lock().peek(&(group.to_owned(), queue)).copied()
     }
 
-    /// Returns where a remoting consumer must start instead of at `offset`, if its group has no cursor.
+    /// Returns the offset at which to fence a remoting consumer that is at `offset`, if that could make it miss messages.
     pub(crate) async fn corrected_start(
         &self,
         (group, key): (&str, ProgressKey),
@@ -169,8 +172,12 @@ impl ConsumeService {
         is_push: bool,
         deadline: Instant,
     ) -> Result<Option<u64>, BrokerError> {
-        if self.cursor(key).is_some() || !self.has_subscription(key) {
-            return Ok(None);
+        // Below feature level 8, apply fences nothing at a recovery.
+        let unfenced = self.view.recovery().filter(|_| !self.view.records_subscriptions());
+        if let Some(cursor) = self.cursor(key) {
+            return Ok(unfenced
+                .filter(|epoch| cursor.reset_index < epoch.first_index)
+                .map(|_| cursor.offset.min(offset)));
         }
         let (start, query) = (self.start(key, deadline).await?, self.offset_query(group, key.queue));
         if query.is_none()
@@ -178,6 +185,10 @@ impl ConsumeService {
                 self.first_reused(key.queue, deadline).await?.filter(|reused| offset > *reused)
         {
             return Ok(Some(start.min(reused)));
+        }
+        if !self.has_subscription(key) {
+            // Marks the cursor as newer than the recovery.
+            return Ok(unfenced.map(|_| offset.min(self.view.queue_range(key.queue).1)));
         }
         // The client library has chosen the end of the queue. Any other offset is the application's choice.
         Ok((offset > start && (is_push || query == Some(false))).then_some(start))

@@ -178,7 +178,7 @@ impl SharedTopic<'_> {
     fn epoch(&self, reset_index: u64) -> QueueEpoch {
         // After a recovery, clients must discard their positions as they do for a topic that was created again.
         let recovery = self.broker.open().ok().and_then(|open| open.view.recovery());
-        let salt = recovery.map_or(0, |recovery| (recovery.term ^ recovery.term >> 32) as u32);
+        let salt = recovery.map_or(0, |recovery| recovery.shift as u32);
         QueueEpoch { topic_id: self.topic.id, topic_incarnation: self.topic.incarnation ^ salt, reset_index }
     }
 

@@ -4,27 +4,10 @@
 
 use mq_protocol::cluster::pull_commit_command::Action;
 use mq_protocol::cluster::{OffsetRange, PullCommitCommand, item_result::Code};
-use mq_store::{LogOffset, State, WriteBatch};
+use mq_store::WriteBatch;
 
 use super::{Deliveries, Moved, SkipReason};
-use crate::state::keys::{CorruptState, KeyReader, META, ProgressKey, RECOVERY};
-use crate::state::types::{FrameHead, MachineError};
-
-/// The last restore or forced recovery. Messages from `offset` on may have the queue offsets of lost ones.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Recovery {
-    pub term: u64,
-    pub offset: LogOffset,
-}
-
-impl Recovery {
-    pub(super) fn load(state: &dyn State) -> Result<Option<Self>, MachineError> {
-        let Some(value) = state.get(META, RECOVERY)? else { return Ok(None) };
-        let mut reader = KeyReader(&value);
-        let (term, offset) = reader.u64().zip(reader.u64()).ok_or(CorruptState::new(META))?;
-        Ok(Some(Self { term, offset: LogOffset(offset) }))
-    }
-}
+use crate::state::keys::ProgressKey;
 
 impl Deliveries {
     /// Sets the cursor like [`Self::set_cursor`], fences it, and counts the messages from the queue's minimum `min` on that
@@ -45,21 +28,15 @@ impl Deliveries {
         });
     }
 
-    pub(crate) fn recovery(&self) -> Option<Recovery> {
-        self.recovery
-    }
-
-    /// Applies the first frame after a restore or forced recovery: fences every cursor where it is.
-    pub(crate) fn recover(&mut self, term: u64, head: FrameHead, batch: &mut WriteBatch) {
+    /// Fences every cursor where it is. `index` is the first log index after a restore or forced recovery.
+    pub(crate) fn recover(&mut self, index: u64, batch: &mut WriteBatch) {
         if !self.records_subscriptions {
             return;
         }
-        self.recovery = Some(Recovery { term, offset: head.offset });
-        batch.put(META, RECOVERY, [term, head.offset.0].map(u64::to_be_bytes).as_flattened());
         for key in self.keys() {
             self.update_cursor(key, batch, |progress| {
                 (progress.reset_index, progress.fenced, progress.moved) =
-                    (head.index, true, Some(Moved::ByRecovery));
+                    (index, true, Some(Moved::ByRecovery));
             });
         }
     }

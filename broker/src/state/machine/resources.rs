@@ -12,11 +12,11 @@ use mq_store::{LogOffset, WriteBatch};
 
 use super::results::{code_only, rejected, undecodable};
 use super::{Effects, Machine};
-use crate::state::groups;
 use crate::state::keys::GroupRef;
 use crate::state::retention::LogFloor;
 use crate::state::topics;
 use crate::state::types::{FrameHead, MachineError};
+use crate::state::{epochs, groups};
 
 impl Machine {
     pub(super) fn topic(
@@ -79,6 +79,9 @@ impl Machine {
                 self.locks.forget(|key| key.group == group_ref, batch);
                 let name = resource_key(&group.namespace, &group.name);
                 self.deliveries.lock().record_group_deletion(name, head.store_time, batch);
+                if epochs::is_marker(&group) {
+                    self.deliveries.lock().recover(head.index, batch);
+                }
                 self.catalog.write().remove_group(&group);
             }
         }
