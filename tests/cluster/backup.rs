@@ -1,6 +1,6 @@
 //! Online backups, restored into a new cluster.
 
-mod fixture;
+pub(crate) mod fixture;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

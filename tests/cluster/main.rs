@@ -24,6 +24,7 @@ mod scale_out;
 mod security;
 mod settings;
 mod setup_script;
+mod skips;
 mod tokens;
 mod upgrade;
 

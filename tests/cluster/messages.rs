@@ -350,7 +350,7 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
     assert_eq!(client.pull("other", "%RETRY%other", 0).expect("the redriven message").1, 0);
 }
 
-fn http_get(address: &str, path: &str) -> String {
+pub(crate) fn http_get(address: &str, path: &str) -> String {
     let (mut stream, mut response) = (TcpStream::connect(address).expect("connected"), String::new());
     stream.set_read_timeout(Some(TIMEOUT)).expect("a valid timeout");
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("sent");

@@ -13,7 +13,7 @@ use super::{assert_populated, new_cluster, populate, restore, server, source_bui
 
 const GROUP_FILE: &str = "group-broker-a.snapshot";
 
-fn unpack(cluster: &Cluster, name: &str) -> PathBuf {
+pub(crate) fn unpack(cluster: &Cluster, name: &str) -> PathBuf {
     let dir = cluster.scratch(name);
     fs::create_dir(&dir).expect("created");
     command("tar", "-xzf").arg(repository().join("tests/fixtures/backup-1.tar.gz")).arg("-C").arg(&dir).run();

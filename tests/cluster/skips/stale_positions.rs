@@ -1,0 +1,196 @@
+//! Consumers that keep their position across a restore or forced recovery.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mq_client::{FilterExpression, PullConsumer, PullError};
+use mq_protocol::v2;
+use mq_tests::{CommandExt, TIMEOUT, command, wait_until};
+use tokio::runtime::Runtime;
+
+use super::grpc::GrpcConsumer;
+use super::java::{JavaConsumer, Position, Style};
+use super::model::{Balance, Entry, Fate, Message, Queue, QueueId};
+use super::node::{Node, TOPIC, number};
+use super::reports::{assert_explained, assert_figures};
+use crate::backup::fixture::unpack;
+use crate::recovery::server;
+
+const QUEUE: QueueId = ("broker-a", 0);
+/// The numbers of the messages at offsets 0 to 9, at 10 to 19 before the recovery, and at 10 to 24 after it.
+const KEPT: RangeInclusive<u64> = 100..=109;
+const LOST: RangeInclusive<u64> = 110..=119;
+const NEW: RangeInclusive<u64> = 210..=224;
+
+fn start() -> Node {
+    let node = Node::prepare(&["broker-a"]);
+    node.start();
+    node.admin(&format!("topic create -t {TOPIC} --queues 1")).run();
+    node
+}
+
+/// Returns the new end of the queue.
+fn send(node: &Node, numbers: RangeInclusive<u64>) -> usize {
+    numbers.fold(0, |_, number| node.send(QUEUE, Message { number, matches: true }) + 1)
+}
+
+/// Polls until the last of `expected` arrives, and asserts that exactly those did.
+#[track_caller]
+fn assert_reads(name: &str, expected: RangeInclusive<u64>, mut poll: impl FnMut() -> Vec<u64>) {
+    let mut numbers = Vec::new();
+    wait_until(&format!("{name} gets {expected:?}"), || {
+        numbers.extend(poll());
+        numbers.contains(expected.end())
+    });
+    assert_eq!(numbers, Vec::from_iter(expected), "{name}");
+}
+
+fn poll_java(consumer: &mut JavaConsumer<'_>) -> Vec<u64> {
+    consumer.heartbeat(QUEUE.0);
+    consumer.commit(QUEUE);
+    let numbers = consumer.pull(QUEUE, 32).numbers;
+    consumer.commit(QUEUE);
+    numbers
+}
+
+/// Reads until the message `last` is committed. A recovery, like a reset, can void a commit and so repeat messages.
+fn read_and_commit(runtime: &Runtime, consumer: &mut PullConsumer, last: u64) -> BTreeSet<u64> {
+    let mut read = BTreeMap::new();
+    wait_until("the Rust consumer commits the last message", || {
+        runtime.block_on(async {
+            let messages = consumer.poll(32, Duration::from_millis(200)).await.expect("failed to poll");
+            read.extend(messages.into_iter().map(|message| (number(message.body()), message)));
+            let result = consumer.commit().await;
+            assert!(matches!(result, Ok(()) | Err(PullError::CommitRejected(_))), "{result:?}");
+            let Some(message) = read.get(&last) else { return false };
+            let committed =
+                consumer.committed(&message.message_queue()).await.expect("failed to read the offset");
+            committed == Some(message.queue_offset() + 1)
+        })
+    });
+    read.into_keys().collect()
+}
+
+/// Runs a consumer of each kind through a recovery, which returns its standard error.
+fn check_recovery(node: &Node, save: impl FnOnce() -> PathBuf, recover: impl FnOnce(PathBuf) -> String) {
+    let runtime = Runtime::new().expect("a runtime");
+    let mut rust = runtime.block_on(async {
+        let client = node.cluster.client().build().expect("valid");
+        let builder = client.pull_consumer("rust").subscribe(TOPIC, FilterExpression::all());
+        builder.timeout(TIMEOUT).session_timeout(TIMEOUT).start().await.expect("failed to start")
+    });
+    let (raw, mut position) = (GrpcConsumer::new(node, "raw"), 0);
+    let mut push = JavaConsumer::new(node, "push", Style::Push, "*");
+    let mut lite = JavaConsumer::new(node, "lite", Style::LitePull, "*");
+    let mut read = |expected: RangeInclusive<u64>| {
+        assert_eq!(read_and_commit(&runtime, &mut rust, *expected.end()), expected.clone().collect());
+        assert_reads("raw", expected.clone(), || {
+            let numbers;
+            (numbers, position) = raw.pull(QUEUE, position, 32);
+            raw.commit(QUEUE, position).expect("failed to commit");
+            numbers
+        });
+        assert_reads("push", expected.clone(), || poll_java(&mut push));
+        assert_reads("lite", expected, || poll_java(&mut lite));
+    };
+    send(node, KEPT);
+    read(KEPT);
+    let saved = save();
+    send(node, LOST);
+    read(LOST);
+    let warning = recover(saved);
+    assert!(
+        ["warning", "Broadcasting", "resetOffsetByTime"].iter().all(|word| warning.contains(word)),
+        "{warning}"
+    );
+    assert_eq!(send(node, NEW), 25);
+    assert_eq!(raw.commit(QUEUE, 20).expect_err("a stale commit").code(), v2::Code::IllegalOffset);
+    read(NEW);
+    assert_figures(node, &["rust", "raw", "push", "lite"].map(caught_up));
+}
+
+fn caught_up(group: &'static str) -> Balance {
+    Balance { group, subscribed: true, queues: [(QUEUE, Queue::default())].into(), ..Balance::default() }
+}
+
+#[test]
+fn running_consumers_get_all_new_messages_after_a_restore() {
+    let node = start();
+    check_recovery(&node, || node.back_up("backup"), |backup| node.restore(&backup));
+}
+
+#[test]
+fn running_consumers_get_all_new_messages_after_a_forced_recovery() {
+    let node = start();
+    let (cluster, data) = (&node.cluster, node.cluster.path("b1", "data"));
+    // An earlier copy of the data directory stands for a survivor that lags.
+    let save = || {
+        let copy = cluster.scratch("survivor");
+        cluster.kill(&["b1"]);
+        command("cp", "-a").arg(&data).arg(&copy).run();
+        node.start();
+        copy
+    };
+    check_recovery(&node, save, |copy| {
+        cluster.kill(&["b1"]);
+        cluster.wipe("b1");
+        command("mv", "").arg(copy).arg(&data).run();
+        let recovered = server(cluster, "b1", "force-recover --yes").assert().success();
+        node.start();
+        String::from_utf8_lossy(&recovered.get_output().stderr).into_owned()
+    });
+}
+
+#[test]
+fn a_consumer_that_insists_on_its_position_skips_with_the_reason_restore() {
+    let node = start();
+    let (raw, mut lite) =
+        (GrpcConsumer::new(&node, "raw"), JavaConsumer::new(&node, "lite", Style::LitePull, "*"));
+    send(&node, KEPT);
+    assert_eq!(raw.pull(QUEUE, 0, 32), (KEPT.collect(), 10));
+    raw.commit(QUEUE, 10).expect("failed to commit");
+    assert_reads("lite", KEPT, || poll_java(&mut lite));
+    node.restore(&node.back_up("backup"));
+    send(&node, NEW);
+
+    // A pull at the stored offset lifts the fence.
+    assert_eq!(raw.pull(QUEUE, 10, 1), (vec![210], 11));
+    assert_eq!(raw.pull(QUEUE, 20, 32), ((220..=224).collect(), 25));
+    raw.commit(QUEUE, 25).expect("failed to commit");
+    lite.heartbeat(QUEUE.0);
+    assert_eq!(lite.pull(QUEUE, 1).numbers, [210]);
+    lite.positions.insert(QUEUE, Position { next: 20, consumed: Some(20) });
+    assert_reads("lite", 220..=224, || poll_java(&mut lite));
+
+    let balances = ["raw", "lite"]
+        .map(|group| Balance { skipped: [((QUEUE.0, "restore"), 9)].into(), ..caught_up(group) });
+    assert_figures(&node, &balances);
+    for number in [210, 211, 219, 220] {
+        let fate = if (211..220).contains(&number) { Fate::Skipped("restore") } else { Fate::Acknowledged };
+        let entry = Entry { message: Message { number, matches: true }, fate, has_dead_letter: false };
+        balances.iter().for_each(|balance| assert_explained(&node, balance, &entry));
+    }
+}
+
+#[test]
+fn a_stale_position_skips_nothing_after_the_restore_of_a_level_7_backup() {
+    let nodes = [Style::Push, Style::LitePull].map(|style| {
+        let node = Node::prepare(&["broker-a"]);
+        node.start_from(&unpack(&node.cluster, "backup"));
+        (style, node)
+    });
+    for (style, node) in nodes {
+        let stale = send(&node, NEW) - 5;
+        // Only `readers` has an offset in the backup.
+        for group in ["strict", "readers"] {
+            let mut consumer = JavaConsumer::new(&node, group, style, "*");
+            consumer.positions.insert(QUEUE, Position { next: stale, consumed: Some(stale) });
+            assert_reads(&format!("{group} as {style:?}"), NEW, || {
+                // The backup has unconsumed messages too.
+                poll_java(&mut consumer).into_iter().filter(|number| NEW.contains(number)).collect()
+            });
+        }
+    }
+}
