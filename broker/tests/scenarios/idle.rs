@@ -27,7 +27,8 @@ async fn idle_consumers_write_nothing_to_the_log() {
     let client = Client::for_node(&configs[0]);
     let log_ends =
         || brokers.iter().map(|broker| broker.groups().only().expect("one group").raft.status().log_end.0);
-    wait_until("all members have the consumer group", async || log_ends().min() == log_ends().max()).await;
+    client.receive(receive("g", "t", 0)).await;
+    wait_until("all members have the subscription", async || log_ends().min() == log_ends().max()).await;
     let before: Vec<u64> = log_ends().collect();
     for _ in 0..2 {
         let polls = (0..50).map(|_| client.receive(receive("g", "t", 1_500)));

@@ -224,6 +224,7 @@ async fn reset_holds_against_a_running_consumer_and_a_failover() {
     let (client, tool) = (&mut connect(follower).await, &mut connect(follower).await);
     produce(client, &["a", "b", "c"]).await;
     ok(client, heartbeat("c1", "CLUSTERING", ("TAG", "*", 1))).await;
+    ok(client, committing_pull(0, 0)).await;
     ok(client, committing_pull(2, 2)).await;
     let second = &mut connect(&configs[(old + 2) % 3]).await;
     ok(second, heartbeat("c1", "CLUSTERING", ("TAG", "*", 1))).await;

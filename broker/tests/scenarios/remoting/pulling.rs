@@ -297,7 +297,7 @@ async fn response_stays_bounded_after_inflation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn follower_serves_pulls_and_forwards_commits() {
+async fn follower_serves_tools_and_forwards_the_pulls_of_groups_with_offsets() {
     let (_env, configs, brokers) = started(3).await;
     let leading = leader(&brokers).expect("a leader");
     let follower = (leading + 1) % 3;
@@ -308,7 +308,7 @@ async fn follower_serves_pulls_and_forwards_commits() {
 
     let committing = pull("g", "t", 0, 1, 20_000).with("sysFlag", 7).with("commitOffset", 1);
     let forwarded = client.send(committing).await.expect("sends");
-    let local = client.send(pull("g", "t", 0, 1, 20_000)).await.expect("sends");
+    let local = client.send(pull("TOOLS_CONSUMER", "t", 0, 1, 20_000)).await.expect("sends");
     wait_until("both wait", async || waiting(&brokers[leading]) + waiting(&brokers[follower]) == 2).await;
     assert_eq!(waiting(&brokers[follower]), 1);
     produce(producer, &["b"]).await;

@@ -38,6 +38,7 @@ public final class Main {
     /** The slow cases come first, so that the others run while they wait. */
     private static Map<String, Body> cases(String version) {
         Map<String, Body> all = new LinkedHashMap<>();
+        if (SkipCases.CLUSTER_DIR != null) return SkipCases.cases();
         all.put("reset_running", OffsetCases::resetRunning);
         all.put("retry_dead_letter", PushCases::retryToDeadLetter);
         all.put("orderly_rebalance", OrderlyCases::rebalance);
