@@ -2,8 +2,7 @@
 
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::{
-    DeleteTopicRequest, PutTopicRequest, QueueOffsetsRequest, ReadQueueRequest, ResetOffsetRequest,
-    TopicInfo, reset_offset_request,
+    DeleteTopicRequest, PutTopicRequest, QueueOffsetsRequest, ReadQueueRequest, TopicInfo,
 };
 use mq_protocol::v2::Code;
 
@@ -85,18 +84,5 @@ impl TopicCopy {
         }
         let write_queues = if info.write_queues == 0 { info.queues } else { info.write_queues };
         Ok(Some(TopicContent { incarnation: info.incarnation, write_queues, queues }))
-    }
-
-    /// Sets a consumer group's offsets to the start of every queue.
-    pub(crate) async fn rewind(&self, channel: Channel, consumer_group: &str) -> Result<(), RequestError> {
-        let request = with_deadline(ResetOffsetRequest {
-            group: self.broker_group.clone(),
-            topic: self.topic.clone(),
-            subscription_group: consumer_group.into(),
-            to: Some(reset_offset_request::To::StoreTime(0)),
-            ..Default::default()
-        });
-        let response = with_timeout(BrokerAdminClient::new(channel).reset_offset(request)).await?;
-        check_or(response.result.as_ref(), Code::Ok)
     }
 }

@@ -65,11 +65,8 @@ fn copies(context: &Context) -> Vec<TopicCopy> {
 impl Driver for Retain {
     async fn set_up(&mut self, context: &Context) -> anyhow::Result<()> {
         context.create_topic_and_groups().await?;
-        // Only a consumer group with offsets counts skipped messages.
-        for copy in copies(context) {
-            for group in WORKLOAD.groups {
-                rewind(context, &copy, group).await?;
-            }
+        for group in WORKLOAD.groups {
+            subscribe(context, group).await?;
         }
         if context.settings.cluster.clocks {
             return Ok(());
@@ -111,13 +108,17 @@ impl Driver for Retain {
     }
 }
 
-async fn rewind(context: &Context, copy: &TopicCopy, group: &str) -> anyhow::Result<()> {
-    for (attempt, (_, address)) in (1..).zip(context.cluster.brokers.iter().cycle()) {
-        match async { copy.rewind(context.cluster.connectors.admin.connect(address).await?, group).await }
-            .await
-        {
-            Ok(()) => break,
-            Err(error) => ensure!(attempt < SET_UP_ATTEMPTS, "cannot reset {group}: {error:?}"),
+/// Makes one empty receive in one broker group, which must subscribe the consumer group in all of them.
+async fn subscribe(context: &Context, group: &str) -> anyhow::Result<()> {
+    let (mut client, target) = (context.client(CONSUMER_PROCESS), context.target());
+    for (attempt, (at, (_, address))) in (1..).zip(context.cluster.clients.iter().enumerate().cycle()) {
+        let receive = async {
+            let session = client.session(at, address, &target).await?;
+            session.receive(group, &target.broker_groups[0], 1, context.settings.invisible).await
+        };
+        match receive.await {
+            Ok(_) => break,
+            Err(error) => ensure!(attempt < SET_UP_ATTEMPTS, "cannot subscribe {group}: {error:?}"),
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
