@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use mq_protocol::cluster::consumer_registration::Start;
+use mq_protocol::cluster::consumer_registration::{Start, Style};
 use mq_protocol::cluster::{ConsumerRegistration, TopicCommand, item_result, topic_command};
 use mq_protocol::names::{self, RETRY_PREFIX};
 use mq_protocol::topic_type::takes_fifo;
@@ -47,8 +47,12 @@ impl BrokerService {
             true => self.require_retry_topic(broker, &group, term, deadline).await,
             false => Ok(()),
         };
+        let is_broadcasting_puller = registration.broadcasting && registration.style() == Style::Pull;
+        let retracts = is_broadcasting_puller && broker.open()?.view.members(&group).is_empty();
         broker.register_member(&group, &member.client_id, registration, term, deadline).await?;
-        if !registration.broadcasting {
+        if retracts {
+            self.retract_subscriptions(broker, &group, term, deadline).await?;
+        } else if !registration.broadcasting {
             self.subscribe_member(broker, &resource("", &group.name), registration, term, deadline).await?;
         }
         retry_topic

@@ -229,6 +229,9 @@ impl BrokerService {
             }
         }
         if let Some(next_offset) = consumer.pass_fence(key, pull.offset, term, deadline).await? {
+            if !attempt.is_push {
+                consumer.record_redirection(key, pull.offset);
+            }
             let range = open.view.queue_range(key.queue);
             return Ok(Pulled { status: PullStatus::Moved, messages: Vec::new(), next_offset, range });
         }
@@ -390,7 +393,11 @@ impl<'a> Attempt<'a> {
         let Some(key) = self.key.filter(|_| self.is_member && self.pull.offset > suggested) else {
             return Ok(suggested);
         };
-        // A member is past the end only if the topic was recreated or the broker group recovered. It has seen none of the new
+        if !self.is_push && self.open.consumer.first_reused(key.queue, self.cx.respond_by()).await?.is_none()
+        {
+            return Ok(suggested);
+        }
+        // The topic was recreated or the broker group recovered. The consumer has seen none of the new
         // messages, and commits its old offset for a while, so this needs a fence.
         let restart = self.open.consumer.cursor(key).map_or(min, |cursor| cursor.offset);
         self.pull.source.fence(&self.open.consumer, restart, self.cx.respond_by()).await?;
@@ -409,7 +416,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Returns whether the pull shows that the group keeps its offsets in the broker. Before its first heartbeat, a broadcasting
-    /// consumer differs only in that it neither commits nor asks for its offset.
+    /// lite consumer differs in that it neither commits nor asks for its offset. A classic pull consumer need not differ at all.
     fn is_clustering(&self, key: ProgressKey) -> bool {
         let RemotingPull { source, commit, expression, lite, .. } = self.pull;
         self.is_member

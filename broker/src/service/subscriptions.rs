@@ -30,6 +30,7 @@ use crate::state::{StateView, SubscriptionGroup, Topic};
 
 /// How long to wait for another broker group. A client may be waiting meanwhile.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_millis(800);
+const FIRST_HEARTBEAT_MS: u64 = 60_000;
 /// Maximum subscriptions per request or response.
 const PAGE: usize = 2_000;
 pub(super) const CONCURRENT_SUBSCRIPTIONS: usize = 32;
@@ -105,6 +106,30 @@ pub(super) async fn record(
 }
 
 impl BrokerService {
+    /// Ends the subscriptions that a broadcasting pull consumer began before its first heartbeat, which Java sends within 30 s.
+    pub(super) async fn retract_subscriptions(
+        &self,
+        broker: &BrokerGroup,
+        group: &SubscriptionGroup,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<()> {
+        let (view, recently) =
+            (&broker.open()?.view, self.clock.wall_ms().saturating_sub(FIRST_HEARTBEAT_MS));
+        for topic in view.topics() {
+            let recent = view
+                .subscription(group, &topic)
+                .filter(|state| !state.from_oldest && state.since >= recently);
+            let Some(ended) = recent.map(|state| SubscriptionState { ended: true, ..state }) else {
+                continue;
+            };
+            if record(broker, (group, &topic), ended, term, deadline).await? {
+                self.offer(broker, &topic, vec![named(group, &topic, ended)], deadline).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Makes sure that an existing consumer group durably subscribes to a topic.
     pub(super) async fn subscribe(
         &self,
@@ -263,12 +288,10 @@ impl BrokerService {
         let topic = view.topic(&offered.topic_namespace, &offered.topic);
         let Some(topic) = topic.filter(|_| view.records_subscriptions()) else { return Ok(()) };
         let name = &Resource { namespace: offered.group_namespace, name: offered.consumer_group };
-        let was_deleted = || {
-            let deleted_at =
-                view.shared().deliveries.lock().group_deleted_at(&resource_key(&name.namespace, &name.name));
-            deleted_at.is_some_and(|time| state.since <= time)
-        };
-        if view.group(&name.namespace, &name.name).is_none() && !state.ended && !was_deleted() {
+        let deleted_at =
+            view.shared().deliveries.lock().group_deleted_at(&resource_key(&name.namespace, &name.name));
+        let was_deleted = |state: &SubscriptionState| deleted_at.is_some_and(|time| state.since <= time);
+        if view.group(&name.namespace, &name.name).is_none() && !state.ended && !was_deleted(&state) {
             let search =
                 self.cluster.search(name, &broker.name, takes_fifo(topic.message_type), deadline).await;
             match search.found {
@@ -276,9 +299,16 @@ impl BrokerService {
                 None => search.require_complete(name)?,
             }
         }
-        if let Some(group) = view.group(&name.namespace, &name.name) {
-            record(broker, (&group, &topic), state, term, deadline).await?;
-        }
+        let Some(group) = view.group(&name.namespace, &name.name) else { return Ok(()) };
+        let state = match view.subscription(&group, &topic) {
+            None if was_deleted(&state) => return Ok(()),
+            // The other broker group has missed a deletion. The successor's subscription must prevail there too.
+            Some(own) if was_deleted(&state) && !was_deleted(&own) => {
+                SubscriptionState { generation: state.generation.saturating_add(1), ..own }
+            }
+            _ => state,
+        };
+        record(broker, (&group, &topic), state, term, deadline).await?;
         Ok(())
     }
 }

@@ -17,6 +17,7 @@ use rustc_hash::FxHashMap;
 use super::ConsumeService;
 use super::ack::encode_item;
 use super::cursor::Cursor;
+use crate::state::delivery::Moved;
 use crate::state::keys::{ProgressKey, SubscriptionKey};
 
 /// How long consumers have to return to a new leader.
@@ -35,11 +36,18 @@ struct Pulls {
     span: RangeInclusive<u64>,
     /// Ascending. The last range has no end.
     unread: Vec<Range<u64>>,
+    /// Where a pull consumer was before a recovery. It prefetches past that offset, and commits it until the application polls.
+    before_recovery: Option<u64>,
     /// The last consumer, if it keeps its own position and is not a member of the group.
     independent: Option<(String, Instant)>,
 }
 
 impl Pulls {
+    fn new(Cursor { reset_index, offset, .. }: Cursor, first_unread: u64) -> Self {
+        let unread = Vec::from_iter(Some(first_unread..u64::MAX));
+        Self { reset_index, span: offset..=offset, unread, before_recovery: None, independent: None }
+    }
+
     fn record(&mut self, pulled: Range<u64>) {
         self.span = pulled.start.min(*self.span.start())..=pulled.end.max(*self.span.end());
         if pulled.is_empty() {
@@ -67,14 +75,19 @@ pub(super) struct PulledOffsets {
 }
 
 impl PulledOffsets {
-    fn get(&self, key: ProgressKey, cursor: Cursor) -> Option<&Pulls> {
-        self.queues.get(&key).filter(|pulls| pulls.reset_index == cursor.reset_index)
+    fn entry(&mut self, key: ProgressKey, cursor: Cursor) -> &mut Pulls {
+        let first_unread = self.first_unread(key, cursor);
+        let pulls = self.queues.entry(key).or_insert_with(|| Pulls::new(cursor, first_unread));
+        if pulls.reset_index != cursor.reset_index {
+            *pulls = Pulls::new(cursor, first_unread);
+        }
+        pulls
     }
 
-    /// Returns what is unread in a queue without pulls.
-    fn initially_unread(&self, key: ProgressKey, cursor: Cursor) -> Vec<Range<u64>> {
+    /// Returns the first unread offset of a queue without pulls.
+    fn first_unread(&self, key: ProgressKey, cursor: Cursor) -> u64 {
         let inherited = self.inherited.get(&key.queue).filter(|_| !cursor.is_fenced_by_recovery());
-        Vec::from_iter(Some(inherited.copied().unwrap_or(0)..u64::MAX))
+        inherited.copied().unwrap_or(0)
     }
 }
 
@@ -100,24 +113,31 @@ impl ConsumeService {
             return;
         }
         let mut table = self.pulled();
-        if table.get(key, cursor).is_none() {
-            let (span, unread) = (cursor.offset..=cursor.offset, table.initially_unread(key, cursor));
-            table
-                .queues
-                .insert(key, Pulls { reset_index: cursor.reset_index, span, unread, independent: None });
-        }
-        if let Some(pulls) = table.queues.get_mut(&key) {
-            pulls.record(offsets);
-            pulls.independent = independent.map(|name| (name.to_owned(), Instant::now()));
+        let pulls = table.entry(key, cursor);
+        pulls.record(offsets);
+        pulls.independent = independent.map(|name| (name.to_owned(), Instant::now()));
+    }
+
+    /// Records the position of a pull consumer that a fence has redirected.
+    pub(crate) fn record_redirection(&self, key: ProgressKey, offset: u64) {
+        if let Some(cursor) = self.cursor(key).filter(Cursor::is_fenced_by_recovery) {
+            self.pulled().entry(key, cursor).before_recovery.get_or_insert(offset);
         }
     }
 
-    /// Returns whether a commit dates from before the last reset or recovery, because no pull has led to it since.
-    pub(crate) fn is_outdated_commit(&self, key: ProgressKey, offset: u64) -> bool {
-        let cursor = self.cursor(key).filter(|cursor| cursor.moved.is_some() && cursor.offset != offset);
-        cursor.is_some_and(|cursor| {
-            self.pulled().get(key, cursor).is_none_or(|pulls| !pulls.span.contains(&offset))
-        })
+    /// Records a one-way commit, which shows that a consumer is running even if it does not pull. Returns false if the commit dates
+    /// from before the last reset or recovery.
+    pub(crate) fn admit_commit(&self, key: ProgressKey, offset: u64, is_push: bool) -> bool {
+        let (cursor, mut table) = (self.cursor(key).unwrap_or_default(), self.pulled());
+        let pulls = table.entry(key, cursor);
+        if cursor.moved.is_none() || cursor.offset == offset {
+            return true;
+        }
+        let is_pulled = pulls.span.contains(&offset);
+        if !is_pulled && !is_push && cursor.moved == Some(Moved::ByRecovery) {
+            pulls.before_recovery = Some(offset);
+        }
+        is_pulled && pulls.before_recovery != Some(offset)
     }
 
     /// Encodes a commit, together with the unread messages that it would pass.
@@ -126,11 +146,8 @@ impl ConsumeService {
             Commit::Set(command) => command.offset,
             Commit::Pulled(command) => command.offset,
         };
-        let (cursor, table) = (self.cursor(key).unwrap_or_default(), self.pulled());
-        let unread = table
-            .get(key, cursor)
-            .map_or_else(|| table.initially_unread(key, cursor), |pulls| pulls.unread.clone());
-        drop(table);
+        let cursor = self.cursor(key).unwrap_or_default();
+        let unread = self.pulled().entry(key, cursor).unread.clone();
         let passed = unread
             .into_iter()
             .map(|range| OffsetRange { start: range.start.max(cursor.offset), end: range.end.min(offset) });
@@ -174,8 +191,7 @@ mod tests {
 
     #[test]
     fn a_seek_leaves_a_range_unread_until_it_is_pulled() {
-        let unread = Vec::from_iter(Some(0..u64::MAX));
-        let mut pulls = Pulls { reset_index: 0, span: 0..=0, unread, independent: None };
+        let mut pulls = Pulls::new(Cursor::default(), 0);
         [0..4, 10..12, 6..8, 20..20].into_iter().for_each(|pulled| pulls.record(pulled));
         assert_eq!((&pulls.unread[..], &pulls.span), (&[4..6, 8..10, 12..u64::MAX][..], &(0..=20)));
         (10..200).for_each(|step| pulls.record(2 * step..2 * step + 1));

@@ -175,16 +175,18 @@ impl ConsumeService {
         // Below feature level 8, apply fences nothing at a recovery.
         let unfenced = self.view.recovery().filter(|_| !self.view.records_subscriptions());
         if let Some(cursor) = self.cursor(key) {
-            return Ok(unfenced
-                .filter(|epoch| cursor.reset_index < epoch.first_index)
-                .map(|_| cursor.offset.min(offset)));
+            let is_doubtful = offset >= cursor.offset
+                && unfenced.is_some_and(|epoch| cursor.reset_index < epoch.first_index);
+            return Ok(is_doubtful.then_some(cursor.offset));
         }
         let (start, query) = (self.start(key, deadline).await?, self.offset_query(group, key.queue));
         if query.is_none()
             && let Some(reused) =
                 self.first_reused(key.queue, deadline).await?.filter(|reused| offset > *reused)
         {
-            return Ok(Some(start.min(reused)));
+            // The subscription may be younger than the messages, unless the operator has chosen its start.
+            let from_latest = self.view.group_by_id(key.group.id).is_some_and(|group| group.from_latest);
+            return Ok(Some(start.min(if from_latest { offset } else { reused })));
         }
         if !self.has_subscription(key) {
             // Marks the cursor as newer than the recovery.

@@ -84,7 +84,7 @@ impl BrokerService {
         };
         match (&pusher, lower_than) {
             // A lite pull consumer repeats its old offset until the application has polled another message.
-            _ if !is_awaited && consumer.is_outdated_commit(key, offset) => {}
+            _ if !is_awaited && !consumer.admit_commit(key, offset, pusher.is_some()) => {}
             (Some(_), Some(latest)) => {
                 return rejected(format!("its push consumers are at {latest}; reset the offset instead"));
             }

@@ -4,6 +4,8 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
+use std::ops::Bound::{Excluded, Unbounded};
 
 use mq_protocol::cluster::{SubscriptionCommand, SubscriptionState};
 use mq_store::{QueueId, State, WriteBatch};
@@ -91,7 +93,10 @@ impl Deliveries {
 
     /// Returns all subscriptions in order, including those that have ended.
     pub(crate) fn subscriptions(&self) -> Vec<(SubscriptionKey, SubscriptionState)> {
-        let with_cursors = self.queues.keys().map(ProgressKey::subscription);
+        let first_after =
+            |bound| self.queues.range((bound, Unbounded)).next().map(|(key, _)| key.subscription());
+        let with_cursors =
+            successors(first_after(Unbounded), |key| first_after(Excluded(key.queue(u32::MAX))));
         let keys: BTreeSet<_> = with_cursors.chain(self.subscriptions.records.keys().copied()).collect();
         keys.into_iter().filter_map(|key| Some((key, self.subscription(key)?))).collect()
     }

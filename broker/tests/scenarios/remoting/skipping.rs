@@ -155,6 +155,21 @@ async fn a_subscription_in_another_broker_group_does_not_revive_a_deleted_group(
     // The deletion offers the subscription to the remaining copy.
     delete_copy(config, "broker-a").await;
     assert!(brokers[0].groups().named("broker-b").expect("a member").subscription_group("", "g").is_none());
+
+    // Nor does the end of a predecessor's subscription, from a broker group that missed the deletion, end the new one.
+    support::Client::for_node(config).receive(receive("g", "t", 50)).await;
+    let state = Some(SubscriptionState { generation: 3, ended: true, ..Default::default() });
+    let offered = vec![NamedSubscription {
+        consumer_group: "g".into(),
+        topic: "t".into(),
+        state,
+        ..Default::default()
+    }];
+    let exchange = ExchangeSubscriptionsRequest { group: "broker-b".into(), offered, from: 0 };
+    let merged =
+        SubscriptionAdminClient::new(channel(&config.api_listen)).exchange_subscriptions(exchange).await;
+    let merged = merged.expect("a response").into_inner().subscriptions[0].state.expect("a state");
+    assert_eq!((merged.generation, merged.ended), (4, false));
     stop(brokers).await;
 }
 
@@ -212,6 +227,19 @@ async fn broadcasting_consumers_and_queries_subscribe_to_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_first_heartbeat_of_a_broadcasting_pull_consumer_retracts_its_subscription() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    produce(client, &["a"]).await;
+    ok(client, pull("g", "t", 0, 0, 0)).await;
+    assert_eq!(balance(&configs[0], "", "g").await, Some([1, 0, 0]));
+    ok(client, lite_heartbeat("BROADCASTING")).await;
+    ok(client, pull("g", "t", 0, 0, 0)).await;
+    assert_eq!(balance(&configs[0], "", "g").await, None);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_reset_outlasts_the_commits_of_a_lite_pull_consumer_and_names_it() {
     let (_env, configs, brokers) = started(1).await;
     let client = &mut connect(&configs[0]).await;
@@ -235,6 +263,11 @@ async fn a_reset_outlasts_the_commits_of_a_lite_pull_consumer_and_names_it() {
     ok(client, lite_pull(0, 1)).await;
     assert_eq!(commit_one_way(client, 2).await, 0);
     assert_eq!(commit_one_way(client, 1).await, 1);
+    assert_eq!(
+        outcome(client, lite_pull(7, 1)).await,
+        (response::PULL_OFFSET_MOVED, 6),
+        "no offset is reused"
+    );
     stop(brokers).await;
 }
 

@@ -177,6 +177,7 @@ final class SkipCases {
         Inbox late = Case.listen(push(c, c.uniqueName(), topic));
         List<String> lost = send(c, queue, "lost", 10, 0);
         poll(lite, lost);
+        awaitOffset(c, lite, topic, 20);
         for (Inbox inbox : List.of(early, late)) inbox.await(lost);
 
         for (String node : List.of("b1", "b2", "b3")) run(List.of(SCRIPT, "kill", node, "--dir", CLUSTER_DIR));
@@ -188,8 +189,11 @@ final class SkipCases {
         run(List.of(SCRIPT, "start", "b1", "--wait", "0", "--dir", CLUSTER_DIR));
         Check.await("the restored route", () -> !c.cluster.queues(topic).isEmpty());
         List<String> fresh = send(c, queue, "new", 15, 0);
-        poll(lite, fresh);
         for (Inbox inbox : List.of(early, late)) inbox.await(fresh, RESTORE_SECONDS);
+        Check.await("the commit", () -> progress(c, group, topic, "consumer_offset") == 25);
+        Check.equal("offset of the consumer that has only prefetched", 10L, progress(c, lite.getConsumerGroup(), topic, "consumer_offset"));
+        poll(lite, fresh);
+        awaitOffset(c, lite, topic, 25);
         Check.equal("deliveries to the push consumer", 35, early.bodies().size());
         return "15 of 15 messages for a push consumer, a lite pull consumer and a group that is newer than the backup";
     }

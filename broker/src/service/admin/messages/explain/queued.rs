@@ -161,7 +161,8 @@ impl Inquiry {
             );
             return verdict(State::FilteredOut, reason);
         }
-        let reason = "The consumer group is done with it, and no skip is recorded: it was acknowledged or filtered out, \
+        let reason = "The consumer group is done with it, and no skip is recorded: it was acknowledged, or fetched \
+                      and committed, or filtered out, \
                       unless its offset was changed below feature level 8.";
         verdict(State::AcknowledgedOrSkipped, reason)
     }
