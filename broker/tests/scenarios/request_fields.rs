@@ -1,4 +1,4 @@
-//! A request field is honored or rejected, and a rejection reaches the application.
+//! A malformed request field is rejected, and a rejection reaches the application.
 
 use mq_protocol::cluster::PutTopicRequest;
 use mq_protocol::v2::{self, DigestType as D, MessageType as T};
@@ -14,34 +14,42 @@ fn digest(digest_type: D, checksum: &str) -> Option<v2::Digest> {
 type Change = fn(&mut v2::SystemProperties);
 
 /// Changes to a message with the body `123456789`, and the resulting code.
-const SENDS: [(i32, Change); 13] = [
+const SENDS: [(i32, Change); 17] = [
     (OK, |m| m.body_digest = digest(D::Md5, "25f9e794323b453885f5181f1b624d0b")),
     (OK, |m| m.body_digest = digest(D::Crc32, "CBF43926")),
     (OK, |m| m.body_digest = digest(D::Unspecified, "")),
     (40_016, |m| m.body_digest = digest(D::Md5, "25F9E794323B453885F5181F1B624D0C")),
     (40_016, |m| m.body_digest = digest(D::Crc32, "CBF43927")),
-    (40_000, |m| m.body_digest = digest(D::Unspecified, "CBF43926")),
-    (50_100, |m| m.body_digest = digest(D::Sha1, "F7C3BC1D808E04732ADF679965CCC34CA7AE3441")),
+    (OK, |m| m.body_digest = digest(D::Unspecified, "CBF43926")),
+    (OK, |m| m.body_digest = digest(D::Md5, "")),
+    (OK, |m| m.body_digest = Some(v2::Digest { r#type: 9, checksum: "00".into() })),
+    (OK, |m| m.body_digest = digest(D::Sha1, "F7C3BC1D808E04732ADF679965CCC34CA7AE3441")),
+    (OK, |m| m.body_digest = digest(D::Sha1, "f7c3bc1d808e04732adf679965ccc34ca7ae3441")),
+    (40_016, |m| m.body_digest = digest(D::Sha1, "F7C3BC1D808E04732ADF679965CCC34CA7AE3442")),
     (40_000, |m| m.body_encoding = 9),
     (40_000, |m| m.message_type = 9),
     (40_000, |m| m.born_timestamp = Some(prost_types::Timestamp { seconds: 1 << 50, nanos: 0 })),
     (40_000, |m| {
         m.orphaned_transaction_recovery_duration = Some(prost_types::Duration { seconds: -1, nanos: 0 })
     }),
-    (40_014, |m| (m.message_group, m.priority) = (Some("a".into()), Some(1))),
-    (40_014, |m| (m.message_group, m.lite_topic) = (Some("a".into()), Some("l".into()))),
+    (OK, |m| (m.message_group, m.priority) = (Some("a".into()), Some(1))),
+    (OK, |m| (m.message_group, m.lite_topic) = (Some("a".into()), Some("l".into()))),
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fields_that_cannot_be_honored_are_rejected() {
+async fn only_malformed_fields_are_rejected() {
     let (_env, configs, brokers) = started(1).await;
     put_topic(&configs[0], "t", T::Normal).await;
     put_topic(&configs[0], "fifo", T::Fifo).await;
     put_group(&configs[0], "g").await;
     let client = Client::for_node(&configs[0]);
     for (index, (expected, change)) in SENDS.into_iter().enumerate() {
-        let mut sent = message(if expected == 40_014 { "fifo" } else { "t" }, "123456789");
-        change(sent.system_properties.get_or_insert_default());
+        let mut sent = message("t", "123456789");
+        let system = sent.system_properties.get_or_insert_default();
+        change(system);
+        if system.message_group.is_some() {
+            sent.topic = resource("fifo");
+        }
         assert_eq!(code(&client.send(sent).await.status), expected, "send {index}");
     }
 
@@ -53,7 +61,7 @@ async fn fields_that_cannot_be_honored_are_rejected() {
         assert_eq!(client.receive(request).await, (40_000, Vec::new()));
     }
     let (_, received) = client.receive(receive("g", "t", 5_000)).await;
-    assert_eq!(received.len(), 3, "rejected requests neither store nor skip messages");
+    assert_eq!(received.len(), 8, "rejected requests neither store nor skip messages");
 
     let mut stub = client.stub.clone();
     macro_rules! code_of {
@@ -65,19 +73,20 @@ async fn fields_that_cannot_be_honored_are_rejected() {
         group: resource("g"),
         topic: resource("t"),
         receipt_handle: handle(&received[0]),
+        invisible_duration: Some(prost_types::Duration { seconds: 60, nanos: 0 }),
         suspend: Some(true),
         ..Default::default()
     };
-    assert_eq!(code_of!(change_invisible_duration, suspend), 50_100);
-    assert_eq!(code_of!(heartbeat, v2::HeartbeatRequest { group: None, client_type: 99 }), 40_000);
+    assert_eq!(code_of!(change_invisible_duration, suspend), OK);
+    assert_eq!(code_of!(heartbeat, v2::HeartbeatRequest { group: None, client_type: 99 }), OK);
     let end = v2::EndTransactionRequest { topic: resource("t"), resolution: 9, ..Default::default() };
     assert_eq!(code_of!(end_transaction, end), 40_000);
     let search = v2::QueryOffsetRequest {
-        message_queue: receive("g", "t", 0).message_queue,
+        message_queue: Some(v2::MessageQueue { topic: resource("t"), ..Default::default() }),
         query_offset_policy: v2::QueryOffsetPolicy::Beginning as i32,
         timestamp: Some(prost_types::Timestamp::default()),
     };
-    assert_eq!(code_of!(query_offset, search), 40_000);
+    assert_eq!(code_of!(query_offset, search), OK);
     stop(brokers).await;
 }
 

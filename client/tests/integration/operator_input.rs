@@ -82,12 +82,15 @@ fn every_time_format_resolves_to_the_same_instant() {
         ("2025-11-29#21:03:11:5", 1_764_450_191_005),
         ("2025-11-29 21:03:11", 1_764_450_191_000),
         ("0", 0),
+        ("86400000", 86_400_000),
+        ("946684800000", 946_684_800_000),
         ("now", u64::MAX),
     ] {
         expect(reset().arg(time).env("TZ", "UTC0"), 0, &format!("\"after\":{millis},"));
     }
     let query = "queryMsgByKey -t demo -k k -b 1764450191 -e 9223372036854775807";
     expect(&mut mqadmin(&mock, query), 0, "1764450191000 ms");
+    expect(&mut mqadmin(&mock, "queryMsgByKey -t demo -k k -b 9999999999999"), 0, "9999999999999 ms");
 }
 
 #[test]
@@ -145,6 +148,7 @@ fn options_without_effect_cause_a_warning() {
     expect(&mut mqadmin(&mock, "receive -t demo -g g --max 0 --filter a,b"), 0, "\"a,b\" is read as one tag");
     for (table, warning) in [
         ("name\t# queues\na\t2\n", "\"# queues\" is a comment column"),
+        ("name\tteam\nd\tbilling\n", "unknown column \"team\" is ignored"),
         ("note\tname\nok\tb\n#4711\tc\n", ":3: skipped as a comment"),
     ] {
         expect(mqadmin(&mock, "topic create --from -").stdin(input(table)), 0, warning);

@@ -8,6 +8,13 @@ pub fn md5_upper_hex(body: &[u8]) -> String {
     hex::encode_upper(Md5::digest(body))
 }
 
+/// Returns the SHA-1 of a body as 40 upper-case hex digits.
+#[doc(hidden)]
+#[must_use]
+pub fn sha1_upper_hex(body: &[u8]) -> String {
+    hex::encode_upper(<sha1::Sha1 as sha1::Digest>::digest(body))
+}
+
 /// Returns the CRC-32 of a body with the sign bit cleared, as stored in a record.
 #[must_use]
 pub fn body_crc(body: &[u8]) -> u32 {

@@ -1,8 +1,8 @@
-//! Decodes RocketMQ 5 requests into the model. A field that asks for something the broker cannot do is rejected.
+//! Decodes RocketMQ 5 requests into the model. A malformed field is rejected.
 
 use mq_protocol::convert::{self, MessageLimits, check_message, timestamp_ms};
 use mq_protocol::headers::{self, HeaderError, ProducerSequence};
-use mq_protocol::message::digest::{body_crc, md5_upper_hex};
+use mq_protocol::message::digest::{body_crc, md5_upper_hex, sha1_upper_hex};
 use mq_protocol::message::record::{FLAG_COMPRESSED, FLAG_TRANSACTION_PREPARED};
 use mq_protocol::v2;
 use tonic::metadata::MetadataMap;
@@ -92,20 +92,18 @@ fn message(message: v2::Message, limits: &MessageLimits, chooses_queue: bool) ->
     })
 }
 
-/// Verifies the digest that a producer attached to the body.
+/// Verifies the digest that a producer attached to the body, unless it is empty or of no known type.
 fn check_digest(digest: &v2::Digest, body: &[u8]) -> Result<()> {
-    let (digest_type, checksum) = (known("body digest type", digest.r#type)?, &digest.checksum);
+    let (digest_type, checksum) = (digest.r#type(), &digest.checksum);
     let matches = match digest_type {
-        v2::DigestType::Unspecified if checksum.is_empty() => true,
-        v2::DigestType::Unspecified => return Err(bad_request("the body digest has no type")),
+        _ if checksum.is_empty() => true,
+        v2::DigestType::Unspecified => true,
         v2::DigestType::Md5 => checksum.eq_ignore_ascii_case(&md5_upper_hex(body)),
         // RocketMQ's own CRC has the sign bit cleared, the clients' does not.
         v2::DigestType::Crc32 => {
             u32::from_str_radix(checksum, 16).is_ok_and(|crc| crc & 0x7FFF_FFFF == body_crc(body))
         }
-        v2::DigestType::Sha1 => {
-            return Err(InvalidRequest::NotOffered("SHA1 body digests; use MD5 or CRC32".into()).into());
-        }
+        v2::DigestType::Sha1 => checksum.eq_ignore_ascii_case(&sha1_upper_hex(body)),
     };
     if !matches {
         let (name, checksum) = (digest_type.as_str_name(), truncated(checksum));
@@ -157,11 +155,6 @@ pub(super) fn change_invisible(
     language: Language,
 ) -> Result<model::ChangeInvisibleRequest> {
     no_lite_topic(request.lite_topic())?;
-    if request.suspend() {
-        return Err(
-            InvalidRequest::NotOffered("suspending a delivery without using up an attempt".into()).into()
-        );
-    }
     let key = header(metadata, headers::CALL_KEY).map(|text| {
         let invalid = HeaderError {
             header: headers::CALL_KEY,
@@ -190,10 +183,6 @@ pub(super) fn end_transaction(request: v2::EndTransactionRequest) -> Result<mode
     Ok(model::EndTransactionRequest { topic, transaction_id, commit })
 }
 
-pub(super) fn client_type(value: i32) -> Result<i32> {
-    known::<v2::ClientType>("client type", value).map(i32::from)
-}
-
 pub(super) fn commit_offset(request: v2::UpdateOffsetRequest) -> Result<model::CommitOffsetRequest> {
     let v2::UpdateOffsetRequest { group, message_queue, offset } = request;
     let offset =
@@ -209,8 +198,6 @@ pub(super) fn search_offset(request: v2::QueryOffsetRequest) -> Result<model::Se
         let time = request.timestamp.ok_or_else(|| bad_request("policy TIMESTAMP without a timestamp"))?;
         let ms = timestamp_ms(&time).ok_or_else(|| bad_request("the timestamp is not valid"))?;
         store_time_ms = Some(ms.max(0).cast_unsigned());
-    } else if request.timestamp.is_some() {
-        return Err(bad_request(format!("policy {} with a timestamp", policy.as_str_name())));
     }
     Ok(model::SearchOffsetRequest { queue, store_time_ms, end: policy == v2::QueryOffsetPolicy::End })
 }

@@ -132,9 +132,8 @@ impl MessagingService for GrpcFrontend {
     async fn heartbeat(&self, request: Request<v2::HeartbeatRequest>) -> Reply<v2::HeartbeatResponse> {
         let (call, request) = Call::new(request);
         let group = decode_resource(request.group);
-        let request = decode::client_type(request.client_type)
-            .map(|client_type| model::HeartbeatRequest { client_type, group });
-        let result = call.run(async { self.service.heartbeat(&call.cx, request?).await }).await;
+        let request = model::HeartbeatRequest { client_type: request.client_type, group };
+        let result = call.run(self.service.heartbeat(&call.cx, request)).await;
         self.reply(call, "Heartbeat", result, |status, ()| v2::HeartbeatResponse { status })
     }
 

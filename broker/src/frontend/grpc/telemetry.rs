@@ -180,7 +180,7 @@ impl Session {
     fn announce(&self, settings: &v2::Settings) -> Result<Option<Vec<Resource>>> {
         check_size(settings)?;
         self.service.guard.authorize(&self.caller, RPC, &self.requirement)?;
-        let client_type = decode::client_type(settings.client_type.unwrap_or_default())?;
+        let client_type = settings.client_type.unwrap_or_default();
         let mut client = HeartbeatRequest { client_type, ..Default::default() };
         let (mut uses, mut published) = (Vec::new(), None);
         match settings.pub_sub.clone() {

@@ -23,15 +23,6 @@ fn message_type(message: &Message) -> Result<T, &'static str> {
         _ if content == T::Transaction && (fifo || delay) => {
             Err("TRANSACTION with a message group or a delivery time")
         }
-        // The Python and Node.js clients send priority 0 when none was set.
-        _ if content != T::Priority
-            && property(message, name::PRIORITY).is_some_and(|value| value != "0") =>
-        {
-            Err("FIFO, DELAY or TRANSACTION with a priority")
-        }
-        _ if content != T::Lite && property(message, name::LITE_TOPIC).is_some() => {
-            Err("non-LITE with a lite topic")
-        }
         Ok(T::Fifo) if content != T::Fifo => Err("FIFO without a message group"),
         Ok(T::Delay) if content != T::Delay => Err("DELAY without a delivery time"),
         Ok(T::Priority) if content != T::Priority => Err("PRIORITY without a priority"),

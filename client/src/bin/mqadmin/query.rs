@@ -38,7 +38,7 @@ pub(crate) struct QueryByKey {
     #[arg(short = 'k', long = "msgKey")]
     key: String,
     /// Earliest store time, inclusive; same formats as `resetOffsetByTime -s`
-    #[arg(short = 'b', long = "beginTimestamp", value_parser = TimeArgument::parse_past)]
+    #[arg(short = 'b', long = "beginTimestamp", value_parser = TimeArgument::parse)]
     begin: Option<TimeArgument>,
     /// Latest store time, inclusive; unlimited by default or if 0
     #[arg(short = 'e', long = "endTimestamp", value_parser = TimeArgument::parse)]

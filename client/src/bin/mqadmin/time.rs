@@ -26,12 +26,12 @@ impl TimeArgument {
             return Ok(Self::Now);
         }
         let millis = match text.parse::<u64>() {
-            // A compact date such as 20261129210311 would be a time in the 27th century or later.
-            Ok(_) if text.len() >= 14 && text.starts_with("20") => return Err(FORMATS.to_owned()),
-            // Small values mean "from the start" in either unit. The other two ranges both begin in 2001.
-            Ok(millis @ (0..1_000_000 | 1_000_000_000_000..)) => millis,
+            // A compact date such as 20261129 or 20261129210311 would be a time in the 1970s or after 2600.
+            Ok(_) if matches!(text.len(), 8 | 12 | 14..) && text.starts_with("20") => {
+                return Err(FORMATS.to_owned());
+            }
             Ok(seconds @ 1_000_000_000..10_000_000_000) => seconds * 1_000,
-            Ok(_) => return Err(FORMATS.to_owned()),
+            Ok(millis) => millis,
             Err(_) => {
                 u64::try_from(parse_date(text)?.as_millisecond()).map_err(|_| "the time is before 1970")?
             }

@@ -92,9 +92,12 @@ fn is_comment(column: &str) -> bool {
 }
 
 fn parse_heading(cells: &[&str], known: &[&str]) -> Result<Vec<String>, String> {
+    let normalize = |cell: &str| cell.to_lowercase().replace([' ', '-'], "_");
+    let missing: Vec<_> =
+        known.iter().filter(|name| cells.iter().all(|cell| normalize(cell) != **name)).collect();
     let mut columns = Vec::new();
     for cell in cells {
-        let column = cell.to_lowercase().replace([' ', '-'], "_");
+        let column = normalize(cell);
         if known.contains(&column.as_str()) {
             if columns.contains(&column) {
                 return Err(format!("duplicate column {cell:?}"));
@@ -103,10 +106,16 @@ fn parse_heading(cells: &[&str], known: &[&str]) -> Result<Vec<String>, String> 
             output::warning(format!("{cell:?} is a comment column; remove the # to use its values"));
         } else if !(column.is_empty() || is_comment(&column)) {
             let shown: String = cell.chars().take(80).collect();
-            return Err(format!(
-                "unknown column {shown:?}; expected {}, separated by tabs (# starts a comment line, or a comment column other than the first)",
+            let problem = format!("unknown column {shown:?}");
+            let expected = format!(
+                "expected {}, separated by tabs (# starts a comment line, or a comment column other than the first)",
                 known.join(", ")
-            ));
+            );
+            // It is probably a misspelling, and the rows would be created with defaults.
+            if missing.iter().any(|name| name.get(..3) == column.get(..3)) {
+                return Err(format!("{problem}; {expected}"));
+            }
+            output::warning(format!("{problem} is ignored; {expected}"));
         }
         columns.push(column);
     }
