@@ -214,10 +214,10 @@ impl BrokerService {
             delay_ms_max: self.config.limits.delay_ms_max,
             check_after_ms: self.config.limits.transaction_check_after_ms,
         };
-        let results = match validate::is_remoting(request) {
-            true => group.produce_remoting(&produce).await?,
-            false => group.produce(&produce).await?,
-        };
+        if validate::is_remoting(request) {
+            group.require_remoting()?;
+        }
+        let results = group.produce(&produce).await?;
         if let [Err(error)] = &results[..] {
             return Err(error.clone().into());
         }

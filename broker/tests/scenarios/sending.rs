@@ -9,6 +9,7 @@ use mq_protocol::v2;
 use crate::pop::{bodies, grouped};
 use crate::support::{
     Client, OK, admin, cluster, code, message, put_group, put_ordered_group, put_topic, receive, start,
+    started, stop,
 };
 
 pub fn system(message: &mut v2::Message) -> &mut v2::SystemProperties {
@@ -256,4 +257,26 @@ async fn mixed_topic_accepts_four_types_and_has_a_fixed_queue_count() {
     (system(&mut urgent).message_type, system(&mut urgent).priority) = (T::Priority as i32, Some(1));
     assert_eq!(code(&client.send(urgent).await.status), 40_014);
     crate::support::stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_share_an_id_are_each_stored_once() {
+    let (_env, configs, brokers) = started(3).await;
+    put_topic(&configs[0], "t", v2::MessageType::Normal).await;
+    // Bodies of one length that end in their own CRC have the same CRC.
+    let body = |text: &[u8]| [text, &crc32c::crc32c(text).to_le_bytes()].concat().into();
+    let mut messages = vec![v2::Message { body: body(b"a"), ..message("t", "") }; 6];
+    system(&mut messages[1]).tag = Some("other".into());
+    system(&mut messages[2]).keys = vec!["other".into()];
+    messages[3].user_properties.insert("order".into(), "2".into());
+    messages[4].body = body(b"b");
+    messages[5].body = body(b"c");
+    for config in &configs {
+        let client = Client { id: "producer".into(), ..Client::for_node(config) };
+        for message in &messages {
+            client.store(message.clone()).await;
+        }
+        assert_eq!(stored(config, "t").await, 6);
+    }
+    stop(brokers).await;
 }

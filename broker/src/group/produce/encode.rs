@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use mq_protocol::convert::Arrival;
 use mq_protocol::message::RecordBuilder;
+use mq_protocol::message::digest::sha1_upper_hex;
 use mq_protocol::message::properties::{PropertiesBuilder, name};
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_protocol::message::send_key::{SendIdentity, send_key};
@@ -66,15 +67,15 @@ fn key(request: &Produce<'_>, message: &Message, scope: KeyScope) -> [u8; 16] {
         incarnation: topic.incarnation,
         body: &message.body,
     };
-    let Some(RemotingSend { producer_group, request_id, salt, .. }) = &message.remoting else {
-        return send_key(&identity);
+    let sender = match &message.remoting {
+        None if scope == KeyScope::Common => return send_key(&identity),
+        None => format!("{} {}", sha1_upper_hex(&message.body), request.client_id),
+        // A remoting send has no client id. Its queue and born time change between attempts.
+        Some(RemotingSend { producer_group, request_id, salt, .. }) => {
+            let request_id = if scope == KeyScope::Exact { *request_id } else { 0 };
+            format!("{request_id} {salt} {} {} {producer_group}", message.flag, message.reconsume_times)
+        }
     };
-    let request_id = match scope {
-        KeyScope::Content => 0,
-        KeyScope::Request => *request_id,
-    };
-    // A remoting send has no client id. Its queue and born time change between attempts.
-    let sender = format!("{request_id} {salt} {} {} {producer_group}", message.flag, message.reconsume_times);
     send_key(&SendIdentity {
         client_id: &sender,
         message_id: &String::from_utf8_lossy(&message.properties),

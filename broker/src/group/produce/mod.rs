@@ -1,7 +1,7 @@
 //! The send path on the leader: validation, admission control, encoding and the Raft proposal.
 
+mod duplicates;
 mod encode;
-mod remoting;
 #[cfg(feature = "seeded-bugs")]
 mod seeded_bugs;
 mod validate;
@@ -51,26 +51,16 @@ pub struct Produce<'a> {
     pub check_after_ms: u64,
 }
 
-/// The sends that share a deduplication key, for messages of remoting producers.
-#[derive(Debug, Clone, Copy)]
+/// What a send key covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyScope {
-    /// All with the same content.
-    Content,
-    /// Only the attempts of one request.
-    Request,
+    /// What it covers in every release, so that a retry is recognized during an upgrade.
+    Common,
+    /// Also the request id of a remoting send, or the properties and the whole body of another.
+    Exact,
 }
 
 impl BrokerGroup {
-    /// Stores the messages in one frame and returns a result for each, in order. `Ok` means that the message
-    /// is fsynced on a quorum and applied locally. If the whole request fails, nothing was stored, unless the
-    /// error is `Unknown`.
-    pub async fn produce(
-        &self,
-        request: &Produce<'_>,
-    ) -> Result<Vec<Result<MessageResult, BrokerError>>, Error> {
-        self.produce_scoped(request, KeyScope::Content).await
-    }
-
     async fn produce_scoped(
         &self,
         request: &Produce<'_>,

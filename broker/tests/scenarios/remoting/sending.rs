@@ -63,19 +63,20 @@ async fn pipelined_sends_keep_their_order_through_a_follower_and_a_leader_change
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn message_sent_again_is_stored_again_but_a_retry_is_not() {
+async fn every_acknowledged_send_of_one_message_has_its_own_copy() {
     let (_env, configs, brokers) = started(3).await;
     put_topic(&configs[0], "t", MessageType::Normal).await;
     let message = |queue| send("t", queue, "same", &[("UNIQ_KEY", "ID"), ("a", "1"), ("b", "2")]);
     let mut first = connect(&configs[0]).await;
-    let original = ok(&mut first, message(0)).await;
-    // A retry on a new connection has another queue, born time and property order.
     let mut second = connect(&configs[1]).await;
-    let retry = send("t", 1, "same", &[("b", "2"), ("a", "1"), ("UNIQ_KEY", "ID")]).with("g", 1);
-    let retried = ok(&mut second, retry).await;
-    let offset = |response: &Frame| response.text("msgId").expect("an id")[16..].to_owned();
-    assert_eq!((offset(&retried), stored(&configs[0], "t").await), (offset(&original), 1));
-    assert_eq!(retried.number("queueId"), Ok(0), "where the message is");
+    for (client, queue) in [(&mut first, 0), (&mut second, 1)] {
+        assert_eq!(ok(client, message(queue)).await.number("queueId"), Ok(queue));
+    }
+    // Each of these producers disconnects after its acknowledgment.
+    for offset in 0..2 {
+        let response = ok(&mut connect(&configs[0]).await, message(2)).await;
+        assert_eq!((response.number("queueId"), response.number("queueOffset")), (Ok(2), Ok(offset)));
+    }
     for client in [&mut first, &mut second] {
         let mut opaques = Vec::new();
         for number in 0..50 {
@@ -85,7 +86,7 @@ async fn message_sent_again_is_stored_again_but_a_retry_is_not() {
             assert_eq!(client.response(opaque).await.expect("a response").code, response::SUCCESS);
         }
     }
-    assert_eq!(stored(&configs[0], "t").await, 101);
+    assert_eq!(stored(&configs[0], "t").await, 104);
     stop(brokers).await;
 }
 

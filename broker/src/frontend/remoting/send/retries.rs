@@ -1,22 +1,20 @@
 //! Tells a client's retry from a message that the application sends again. Both have the same message id.
 //!
 //! On one connection, a send is a retry if the previous attempt failed or the client has timed out waiting for it. Only
-//! the last attempt is acknowledged, so every acknowledgment has a stored copy of its own. On a new connection, the first
-//! send of a message may be the retry of one whose connection broke; the leader decides that by the age of the stored copy.
+//! the last attempt is acknowledged, so every acknowledgment has a stored copy of its own. A send on another connection
+//! is never a retry: it may come from another producer with the same ids, or follow an acknowledgment.
 
 use std::hash::BuildHasher as _;
-use std::time::Instant;
 
 use mq_protocol::message::properties::name;
 use mq_runtime::random;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 
 use super::decode::Send;
-use crate::model::{RETRY_WINDOW, property};
+use crate::model::property;
 
 /// Beyond this many failed sends, a retry is stored as a new message.
 const FAILED_MAX: usize = 16_384;
-const RECENT_MAX: usize = 3_072;
 /// Clients time out after 3 s by default. The born times of two attempts show that, however late the broker reads them.
 const TIMED_OUT_MS: i64 = 2_500;
 
@@ -25,18 +23,12 @@ pub(super) struct Attempt {
     /// A hash of the topic and the message id.
     message: u64,
     request_id: u64,
-    may_be_retry: bool,
-    /// Known not to be the retry of an earlier send with the same content.
-    is_distinct: bool,
     born_ms: i64,
 }
 
 pub(super) struct Retries {
-    connected: Instant,
-    /// The high half identifies the connection, and the low half counts its sends.
+    /// Counts from a random number, so that connections have different ids.
     last_request_id: u64,
-    /// The messages of the latest sends, in two generations.
-    recent: [FxHashSet<u64>; 2],
     /// The last attempt of each message, while it is in progress.
     pending: FxHashMap<u64, Attempt>,
     /// The request ids and born times of the attempts in progress that a retry has replaced.
@@ -46,9 +38,8 @@ pub(super) struct Retries {
 
 impl Default for Retries {
     fn default() -> Self {
-        let (recent, pending, replaced, failed) = Default::default();
-        let last_request_id = (random::u64() | 1) << 32;
-        Self { connected: Instant::now(), last_request_id, recent, pending, replaced, failed }
+        let (pending, replaced, failed) = Default::default();
+        Self { last_request_id: random::u64(), pending, replaced, failed }
     }
 }
 
@@ -61,7 +52,7 @@ impl Retries {
         let born_ms = first.and_then(|first| first.born_timestamp).unwrap_or(0);
         let attempt = if send.is_half() {
             // The transaction of an earlier attempt may have been rolled back, and this one's commit would be lost.
-            Attempt { may_be_retry: false, is_distinct: true, ..self.new_attempt(message, born_ms) }
+            self.new_attempt(message, born_ms)
         } else {
             match self.failed.remove(&message).or_else(|| self.replace_timed_out(message, born_ms)) {
                 Some(previous) => Attempt { born_ms, ..previous },
@@ -70,29 +61,16 @@ impl Retries {
         };
         self.pending.insert(message, attempt);
         for send in send.messages.iter_mut().filter_map(|message| message.remoting.as_mut()) {
-            (send.request_id, send.may_be_retry) = (attempt.request_id, attempt.may_be_retry);
-            if attempt.is_distinct {
-                // Without this, the leader would need a second proposal, which later sends would overtake.
-                send.salt ^= FxBuildHasher.hash_one(attempt.request_id) as u32;
-            }
+            send.request_id = attempt.request_id;
+            // Without this, equal messages would need a second proposal, which later sends would overtake.
+            send.salt ^= FxBuildHasher.hash_one(attempt.request_id) as u32;
         }
         attempt
     }
 
     fn new_attempt(&mut self, message: u64, born_ms: i64) -> Attempt {
-        let is_new = self.recent[1].is_empty() && self.connected.elapsed() < RETRY_WINDOW;
-        let is_distinct = !self.recent[0].insert(message) || self.recent[1].contains(&message);
-        if self.recent[0].len() >= RECENT_MAX {
-            self.recent[1] = std::mem::take(&mut self.recent[0]);
-        }
         self.last_request_id = self.last_request_id.wrapping_add(1).max(1);
-        Attempt {
-            message,
-            request_id: self.last_request_id,
-            may_be_retry: is_new && !is_distinct,
-            is_distinct,
-            born_ms,
-        }
+        Attempt { message, request_id: self.last_request_id, born_ms }
     }
 
     /// Records the outcome. Returns false if a retry has replaced the attempt, which must then not be acknowledged.
@@ -139,7 +117,7 @@ mod tests {
     fn only_an_attempt_that_failed_or_timed_out_is_continued() {
         let mut retries = Retries::default();
         let (first, again) = (begin(&mut retries, 0), begin(&mut retries, 1));
-        assert!(first.request_id != again.request_id && first.may_be_retry && !again.may_be_retry);
+        assert_ne!(first.request_id, again.request_id);
         assert!(retries.end(first, true) && retries.end(again, false));
         let (retry, after_timeout) = (begin(&mut retries, 2), begin(&mut retries, 3_002));
         assert_eq!([retry.request_id, after_timeout.request_id], [again.request_id; 2]);
