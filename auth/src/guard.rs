@@ -231,7 +231,10 @@ impl Guard {
             Role::Node => Err(Forbidden.because(NODES_ONLY)),
             _ if account.is_super => Ok(()),
             Role::Super => Err(Forbidden.because(format!("user {} is not a Super user", account.name))),
-            Role::User => requirement.permissions.iter().try_for_each(|one| self.check(caller, account, one)),
+            Role::User => {
+                requirement.permissions.iter().try_for_each(|one| self.check(caller, account, one))?;
+                requirement.origin.iter().try_for_each(|topic| check_origin(caller, account, topic))
+            }
         }
     }
 
@@ -245,6 +248,14 @@ impl Guard {
         let (user, name) = (&account.name, name.escape_debug());
         Err(Forbidden.because(format!("user {user} has no permission to {actions} {kind:?}:{name}")))
     }
+}
+
+fn check_origin(caller: &Caller, account: &Account, topic: &str) -> Result<(), Denial> {
+    if !account.is_denied(topic, caller.address.map(|address| address.ip())) {
+        return Ok(());
+    }
+    let (user, topic) = (&account.name, topic[..topic.floor_char_boundary(NAME_MAX)].escape_debug());
+    Err(Forbidden.because(format!("user {user} is denied Topic:{topic}, from which a message originates")))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use mq_protocol::acl::ResourceType;
 use mq_protocol::cluster::AclAction;
 use mq_protocol::names::{RETRY_PREFIX, resource_key};
 
-/// A set of actions. In a requirement, any one of them suffices.
+/// A set of actions. In a requirement, the most specific rule that has any one of them decides, as in RocketMQ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Actions(u16);
 
@@ -20,10 +20,14 @@ impl Actions {
     pub const DELETE: Self = Self::of(AclAction::Delete);
     pub const GET: Self = Self::of(AclAction::Get);
     pub const LIST: Self = Self::of(AclAction::List);
-    /// Reading messages or offsets, as consumers and administrators both do.
+    /// Reading messages, as consumers and administrators both do.
     pub const READ: Self = Self(Self::SUB.0 | Self::GET.0);
-    /// Looking up a route.
+    /// Looking up a route. It is enough that one of the actions is allowed.
     pub const ROUTE: Self = Self(Self::PUB.0 | Self::READ.0);
+    /// Reading offsets, members or settings. It is enough that one of the actions is allowed.
+    pub(crate) const DESCRIBE: Self = Self(Self::READ.0 | Self::SEPARATELY);
+    /// A flag in the bit that no action has.
+    const SEPARATELY: u16 = 1;
     pub(crate) const NONE: Self = Self(0);
 
     pub(crate) const fn of(action: AclAction) -> Self {
@@ -34,7 +38,17 @@ impl Actions {
         }
     }
 
-    pub(crate) fn contains(self, action: AclAction) -> bool {
+    /// Returns whether each action is decided alone, so that a denial of one leaves what another needs. Producers and
+    /// consumers share the requests that accept `Pub` among others.
+    pub(crate) fn are_separate(self) -> bool {
+        self.0 & (Self::SEPARATELY | Self::PUB.0) != 0
+    }
+
+    pub(crate) fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    fn contains(self, action: AclAction) -> bool {
         self.0 & Self::of(action).0 != 0
     }
 
@@ -79,15 +93,17 @@ pub(crate) struct Permission {
 pub struct Requirement {
     pub(crate) role: Role,
     pub(crate) permissions: Vec<Permission>,
+    /// A topic that needs no rule, but that no rule may forbid the user to read.
+    pub(crate) origin: Option<String>,
 }
 
 impl Requirement {
     /// Any authenticated user.
-    pub const USER: Self = Self { role: Role::User, permissions: Vec::new() };
+    pub const USER: Self = Self { role: Role::User, permissions: Vec::new(), origin: None };
     /// A Super user or a node.
-    pub const SUPER: Self = Self { role: Role::Super, permissions: Vec::new() };
+    pub const SUPER: Self = Self { role: Role::Super, permissions: Vec::new(), origin: None };
     /// A node.
-    pub const NODE: Self = Self { role: Role::Node, permissions: Vec::new() };
+    pub const NODE: Self = Self { role: Role::Node, permissions: Vec::new(), origin: None };
 
     /// Requires a permission on the cluster.
     pub fn cluster(actions: Actions) -> Self {
@@ -109,6 +125,13 @@ impl Requirement {
     #[must_use]
     pub fn group(self, namespace: &str, name: &str, actions: Actions) -> Self {
         self.with(ResourceType::Group, resource_key(namespace, name), actions)
+    }
+
+    /// Adds the topic that a retry or a dead letter was first sent to.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn origin(self, origin: Option<String>) -> Self {
+        Self { origin, ..self }
     }
 
     fn with(mut self, kind: ResourceType, name: String, actions: Actions) -> Self {

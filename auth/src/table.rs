@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use mq_protocol::acl::{self, IpNet, Pattern, ResourceType};
-use mq_protocol::cluster::{AclAction, AclDecision, AclPolicy, AclRule, AclTable, User, UserType};
+use mq_protocol::cluster::{AclDecision, AclPolicy, AclRule, AclTable, User, UserType};
 use mq_protocol::signature::SigningKey;
 
 use crate::Actions;
@@ -50,7 +50,7 @@ impl Account {
         Ok(Self { name, key: SigningKey::new(secret), is_super, disabled: user.disabled, rules })
     }
 
-    /// Returns whether one of the actions is allowed. For each, the first matching rule decides; without one it is denied.
+    /// Returns whether a rule allows the request. Without a matching rule it is denied.
     pub(crate) fn allows(
         &self,
         kind: ResourceType,
@@ -58,8 +58,25 @@ impl Account {
         actions: Actions,
         source: Option<IpAddr>,
     ) -> bool {
-        let deciding = |action| self.rules.iter().find(|rule| rule.matches(kind, name, action, source));
-        actions.iter().any(|action| deciding(action).is_some_and(|rule| rule.allows))
+        let allows = |actions| self.decision(kind, name, actions, source) == Some(true);
+        if actions.are_separate() { actions.iter().map(Actions::of).any(allows) } else { allows(actions) }
+    }
+
+    /// Returns whether a rule forbids queries of a topic that the user cannot consume either.
+    pub(crate) fn is_denied(&self, topic: &str, source: Option<IpAddr>) -> bool {
+        self.decision(ResourceType::Topic, topic, Actions::READ, source) == Some(false)
+            && !self.allows(ResourceType::Topic, topic, Actions::SUB, source)
+    }
+
+    /// Returns whether the first rule that has any of the actions allows them.
+    fn decision(
+        &self,
+        kind: ResourceType,
+        name: &str,
+        actions: Actions,
+        source: Option<IpAddr>,
+    ) -> Option<bool> {
+        self.rules.iter().find(|rule| rule.matches(kind, name, actions, source)).map(|rule| rule.allows)
     }
 }
 
@@ -92,10 +109,10 @@ impl Rule {
         }
     }
 
-    fn matches(&self, kind: ResourceType, name: &str, action: AclAction, source: Option<IpAddr>) -> bool {
+    fn matches(&self, kind: ResourceType, name: &str, actions: Actions, source: Option<IpAddr>) -> bool {
         let is_listed =
             |address: IpAddr| self.sources.iter().any(|net| net.contains(&address.to_canonical()));
-        self.actions.contains(action)
+        self.actions.intersects(actions)
             && match &self.pattern {
                 Pattern::Everything => true,
                 Pattern::Prefix(own, prefix) => *own == kind && name.starts_with(prefix),

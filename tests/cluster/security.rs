@@ -10,6 +10,7 @@ macro_rules! message {
 }
 
 mod console;
+mod denied_topic;
 mod enumeration;
 mod operations;
 mod requests;

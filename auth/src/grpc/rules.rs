@@ -161,7 +161,7 @@ fn messaging(method: &str) -> Option<(Class, Needs)> {
         }
         "SyncLiteSubscription" => consume!(Plain, v2::SyncLiteSubscriptionRequest, A::SUB, topic),
         "UpdateOffset" => consume!(Plain, v2::UpdateOffsetRequest, A::SUB | A::UPDATE, message_queue),
-        "GetOffset" => consume!(Plain, v2::GetOffsetRequest, A::READ, message_queue),
+        "GetOffset" => consume!(Plain, v2::GetOffsetRequest, A::DESCRIBE, message_queue),
         // Producers probe a broker group with it.
         "QueryOffset" => inspect!(Plain, v2::QueryOffsetRequest, |r, ns| {
             ns.topic(R::USER, topic_of(r.message_queue).as_ref(), A::ROUTE)
@@ -210,7 +210,7 @@ fn resources(method: &str) -> Option<(Class, Needs)> {
         "ListSubscriptionGroups" => {
             inspect!(Plain, c::ListSubscriptionGroupsRequest, |r| match r.name.as_str() {
                 "" => R::USER.group("", "", A::LIST),
-                name => R::USER.group(&r.namespace, name, A::READ | A::LIST),
+                name => R::USER.group(&r.namespace, name, A::DESCRIBE | A::LIST),
             })
         }
         "ResetOffset" => inspect!(Change, c::ResetOffsetRequest, |r| {
@@ -221,7 +221,7 @@ fn resources(method: &str) -> Option<(Class, Needs)> {
             inspect!(Plain, c::ReadQueueRequest, |r| R::USER.topic(&r.namespace, &r.topic, A::READ))
         }
         "QueueOffsets" => {
-            inspect!(Plain, c::QueueOffsetsRequest, |r| R::USER.topic(&r.namespace, &r.topic, A::READ))
+            inspect!(Plain, c::QueueOffsetsRequest, |r| R::USER.topic(&r.namespace, &r.topic, A::DESCRIBE))
         }
         "FindMessages" => inspect!(Plain, c::FindMessagesRequest, |r| match r.topic.as_str() {
             // The service checks the topic of the message at the offset.
@@ -274,7 +274,7 @@ fn messages(method: &str) -> Option<(Class, Needs)> {
             )
         }),
         "ExplainMessage" => inspect!(Plain, c::ExplainMessageRequest, |r| {
-            R::USER.group(&r.namespace, &r.consumer_group, A::READ).topic(&r.namespace, &r.topic, A::READ)
+            R::USER.group(&r.namespace, &r.consumer_group, A::DESCRIBE).topic(&r.namespace, &r.topic, A::READ)
         }),
         _ => return None,
     })

@@ -103,6 +103,27 @@ fn derived_names_and_alternative_actions() {
 }
 
 #[test]
+fn one_rule_decides_on_queries_and_commits_but_not_on_routes() {
+    for (rules, expected) in [
+        (["allow all Topic:*", "deny sub Topic:t"], [false, false, true]),
+        (["allow all Topic:*", "deny get Topic:t"], [false, true, true]),
+        (["allow all Topic:*", "deny update Topic:t"], [true, false, true]),
+        (["allow all Topic:*", "deny pub Topic:t"], [true, true, true]),
+        (["deny sub Topic:*", "allow get Topic:t"], [true, false, true]),
+        (["default allow all *", "deny sub Topic:*"], [false, false, true]),
+    ] {
+        let guard = guard(user(&rules));
+        let allows =
+            |actions| guard.permits(&sign_in(&guard, "secret"), &Requirement::USER.topic("", "t", actions));
+        assert_eq!(
+            [Actions::READ, Actions::SUB | Actions::UPDATE, Actions::ROUTE].map(allows),
+            expected,
+            "{rules:?}"
+        );
+    }
+}
+
+#[test]
 fn roles_are_enforced_by_mode() {
     let (node, anonymous) = (Caller { identity: Identity::Node, address: None }, Caller::anonymous(None));
     let everything = guard(user(&["allow all *"]));

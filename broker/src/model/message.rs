@@ -1,14 +1,10 @@
 //! Reads the system properties of a message.
 
-use std::time::Duration;
-
 use mq_protocol::message::Record;
 use mq_protocol::message::properties::{self, name};
+use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 
 use super::{Delivery, Message, MessageType};
-
-/// A remoting client retries a send within this time.
-pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(10);
 
 /// Returns the delay in milliseconds of one of RocketMQ's levels, 1 to 18. A higher level means the last.
 pub(crate) fn delay_of_level(level: u64) -> u64 {
@@ -20,6 +16,20 @@ pub(crate) fn delay_of_level(level: u64) -> u64 {
 /// Returns the value of a property.
 pub(crate) fn property<'a>(message: &'a Message, key: &str) -> Option<&'a str> {
     properties::find(&message.properties, key)
+}
+
+/// Returns whether a topic holds the retries or the dead letters of a consumer group.
+pub(crate) fn is_derived(topic: &str) -> bool {
+    topic.starts_with(RETRY_PREFIX) || topic.starts_with(DEAD_LETTER_PREFIX)
+}
+
+/// Returns the topic that a message was first sent to, with its namespace. A pointer leads to the original record, and
+/// a remoting consumer's copy names the topic in a property.
+pub(crate) fn origin_topic(record: &Record<'_>) -> String {
+    let keys = [name::DLQ_ORIGIN_TOPIC, name::RETRY_TOPIC].into_iter();
+    let named =
+        keys.filter(|_| is_derived(record.topic)).find_map(|key| properties::find(record.properties, key));
+    named.unwrap_or(record.topic).to_owned()
 }
 
 /// Returns whether a remoting producer sent the message. Only their records have a request id.

@@ -260,7 +260,7 @@ fn import_keeps_the_decisions_of_rocketmq_4() {
     };
     let text = import(PLAIN_ACL, "--dry-run", 0);
     let rows: Vec<_> = text.lines().map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-    assert_eq!(rows[1..4], ["shop Normal enable 8", "root Super enable 0", "ops Normal enable 3"]);
+    assert_eq!(rows[1..4], ["shop Normal enable 8", "root Super enable 0", "ops Normal enable 5"]);
     assert_eq!(
         rows.iter().filter_map(|row| row.strip_prefix("User:")).collect::<Vec<_>>(),
         [
@@ -273,7 +273,9 @@ fn import_keeps_the_decisions_of_rocketmq_4() {
             "shop Custom Group:billing Sub any Deny",
             "shop Default Group:* Sub any Allow",
             "ops Custom Topic:RMQ_SYS_TRACE_TOPIC Pub any Allow",
+            "ops Default Topic:* Sub any Deny",
             "ops Custom Group:g Sub any Allow",
+            "ops Default Group:* Sub any Deny",
             "ops Default * Create,Update,Delete,Get,List any Allow",
         ]
     );

@@ -29,7 +29,7 @@ impl GrpcFrontend {
             let request = decode::pop(request)?;
             self.pending.admit()?;
             let topic = request.topic.clone();
-            let deliveries = self.service.pop(&call.cx, request).await?;
+            let deliveries = self.permitted(&call, &topic, self.service.pop(&call.cx, request).await?)?;
             handles.extend(
                 deliveries.iter().filter(|_| tracked).map(|delivery| delivery.receipt_handle.clone()),
             );
@@ -55,6 +55,21 @@ impl GrpcFrontend {
         call.finish(&self.service.metrics, "ReceiveMessage", items)
     }
 
+    /// Withholds the deliveries that the user may not read, and fails if that leaves none. They are redelivered.
+    fn permitted(
+        &self,
+        call: &Call,
+        topic: &Resource,
+        mut deliveries: Vec<Delivery>,
+    ) -> Result<Vec<Delivery>> {
+        let mut denial = None;
+        deliveries.retain(|delivery| {
+            let result = self.service.authorize_record(&call.cx, &topic.name, &delivery.record);
+            result.map_err(|error| denial = Some(error)).is_ok()
+        });
+        denial.filter(|_| deliveries.is_empty()).map_or(Ok(deliveries), Err)
+    }
+
     pub(super) async fn pull(
         &self,
         request: Request<v2::PullMessageRequest>,
@@ -71,6 +86,9 @@ impl GrpcFrontend {
                 next_offset = Some(pulled.next_offset);
                 let detail = format!("{offset}; continue at {}", pulled.next_offset);
                 return Err(BrokerError::OffsetOutOfRange { detail }.into());
+            }
+            for message in &pulled.messages {
+                self.service.authorize_record(&call.cx, &topic.name, &message.record)?;
             }
             codecs = inflate::codecs(&pulled.messages, &call.cx.client);
             let messages = encode_messages(&topic, pulled.messages, &call.cx.client)?;

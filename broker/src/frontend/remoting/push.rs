@@ -6,12 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use mq_auth::{Actions, Caller, Requirement};
+use mq_protocol::message::Record;
 use mq_remoting::server::Link;
 use mq_remoting::{Frame, codec, request};
 use parking_lot::Mutex;
 
 use super::{Call, offsets, transaction};
-use crate::model::{OffsetsReset, PushCommand};
+use crate::model::{OffsetsReset, PushCommand, origin_topic};
 use crate::service::sessions::{CLIENT_TIMEOUT, Channel};
 
 pub(super) struct LinkChannel {
@@ -30,8 +31,9 @@ impl Channel for LinkChannel {
             PushCommand::CheckTransaction(check) => {
                 Requirement::USER.topic("", &check.topic.name, Actions::PUB)
             }
-            PushCommand::Frame(frame) => codec::decode(frame.clone())
-                .map_or(Requirement::SUPER, |frame| mq_auth::remoting::recipient(&frame)),
+            PushCommand::Frame(frame) => codec::decode(frame.clone()).map_or(Requirement::SUPER, |frame| {
+                mq_auth::remoting::recipient(&frame).origin(origin(&frame))
+            }),
             PushCommand::ConsumersChanged(_) | PushCommand::OffsetsReset(_) => Requirement::USER,
         };
         guard.permits(&self.caller.lock(), &requirement)
@@ -56,6 +58,12 @@ impl Channel for LinkChannel {
             self.link.notify(request).then(Bytes::new)
         })
     }
+}
+
+/// Returns the original topic of the stored message that a request carries, if any.
+fn origin(frame: &Frame) -> Option<String> {
+    let record = (frame.code == request::CONSUME_MESSAGE_DIRECTLY).then(|| Record::parse(&frame.body))?;
+    Some(origin_topic(&record.ok()?))
 }
 
 fn offsets_reset(broker_group: &str, reset: &OffsetsReset) -> Frame {

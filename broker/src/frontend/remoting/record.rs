@@ -18,7 +18,7 @@ const REGION: (&str, &str) = ("MSG_REGION", "DefaultRegion");
 /// Properties that describe only the stored form.
 const HIDDEN: [&str; 2] = [name::KEY_LENGTHS, "__CRC32#"];
 
-/// Appends a message of a queue of `topic`, in a form that the client of `call` can read.
+/// Appends a message of a queue of `topic`, in a form that the client of `call` can read. Fails if its user may not.
 ///
 /// Inflation can make a message as large as [`compression::INFLATED_MAX`], which leaves no room for another in a frame.
 pub(super) async fn encode_readable(
@@ -27,6 +27,7 @@ pub(super) async fn encode_readable(
     call: &Call,
     buffer: &mut Vec<u8>,
 ) -> Result<()> {
+    call.service().authorize_record(&call.cx, topic, &delivery.record)?;
     let mut record = Record::parse(&delivery.record).map_err(BrokerError::malformed_record)?;
     let inflated;
     if let Some(codec) = Reader::of(&call.request).unreadable(record.system_flag) {

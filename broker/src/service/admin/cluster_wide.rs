@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use mq_protocol::cluster::{ListSubscriptionGroupsRequest, ListTopicsRequest, PutTopicRequest, TopicInfo};
-use mq_protocol::names::{self, DEAD_LETTER_PREFIX, RETRY_PREFIX};
+use mq_protocol::names;
 use mq_protocol::topic_type::takes_fifo;
 
 use super::AdminService;
 use super::topics::settings_command;
 use crate::cluster::forward::Operation;
 use crate::model::InvalidRequest::BadRequest;
-use crate::model::{BrokerError, Error, ErrorCode, Outcome, RequestContext, Result, resource};
+use crate::model::{BrokerError, Error, ErrorCode, Outcome, RequestContext, Result, is_derived, resource};
 use crate::service::routing::Target;
 use crate::service::validate;
 use crate::state::WRITE;
@@ -138,7 +138,6 @@ fn targets(topic: &PutTopicRequest, groups: &[(String, Vec<TopicInfo>)]) -> Resu
 
 /// Returns whether a broker group is being drained, and its number of FIFO topics.
 fn fifo_load(topics: &[TopicInfo]) -> (bool, usize) {
-    let is_derived = |name: &str| name.starts_with(RETRY_PREFIX) || name.starts_with(DEAD_LETTER_PREFIX);
     let own: Vec<_> = topics.iter().filter(|topic| !is_derived(&topic.name)).collect();
     let is_read_only = !own.is_empty() && own.iter().all(|topic| topic.permission & WRITE == 0);
     (is_read_only, own.iter().filter(|topic| takes_fifo(topic.message_type)).count())

@@ -11,7 +11,6 @@ use futures::future::join_all;
 use mq_protocol::cluster::{
     PlaceTopicRequest, PutTopicRequest, QueueOffsetsRequest, TopicCommand, TopicInfo,
 };
-use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::placement;
 use mq_protocol::topic_type::{self, takes_fifo};
 use mq_store::Term;
@@ -21,7 +20,7 @@ use super::topics::{parse_placement, settings_command};
 use super::{AdminService, admin_result};
 use crate::group::BrokerGroup;
 use crate::model::InvalidRequest::{self, BadRequest};
-use crate::model::{ClientInfo, Error, ErrorCode, MessageType, RequestContext, Result, resource};
+use crate::model::{ClientInfo, Error, ErrorCode, MessageType, RequestContext, Result, is_derived, resource};
 use crate::service::validate;
 use crate::state::{Topic, WRITE};
 
@@ -167,10 +166,6 @@ fn placement_with(group: &str, permission: u32, copies: &[(String, TopicInfo)]) 
         names.insert(group.to_owned());
     }
     Vec::from_iter(names)
-}
-
-fn is_derived(topic: &str) -> bool {
-    topic.starts_with(RETRY_PREFIX) || topic.starts_with(DEAD_LETTER_PREFIX)
 }
 
 impl TopicSettings {

@@ -35,7 +35,7 @@ impl AdminService {
         request: &FindMessagesRequest,
     ) -> Result<FindMessagesResponse> {
         let read = |group: Arc<BrokerGroup>, deadline| async move {
-            find(&self.broker, &group, request, deadline).await
+            find(&self.broker, cx, &group, request, deadline).await
         };
         let response = self.read(cx, &request.group, request.local, request, read).await?;
         if matches!(request.by, Some(By::LogOffset(_))) {
@@ -86,12 +86,14 @@ impl AdminService {
 
 async fn find(
     service: &BrokerService,
+    cx: &RequestContext,
     group: &BrokerGroup,
     request: &FindMessagesRequest,
     deadline: Instant,
 ) -> Result<FindMessagesResponse> {
     let applied_index = group.open()?.view.applied().index.0;
     let Found { hits, more, .. } = search(group, request, deadline).await?;
+    hits.iter().try_for_each(|hit| service.authorize_record(cx, &hit.topic.name, &hit.stored.record))?;
     let stored = hits.iter().map(|hit| (hit.stored.clone(), hit.queue_offset)).collect();
     let records = queue_records(service, stored, false).await?;
     let more = more || records.len() < hits.len();

@@ -33,7 +33,7 @@ impl AdminService {
         request: &ReadQueueRequest,
     ) -> Result<ReadQueueResponse> {
         let read =
-            |group: Arc<BrokerGroup>, _| async move { read_queue(&self.broker, &group, request).await };
+            |group: Arc<BrokerGroup>, _| async move { read_queue(&self.broker, cx, &group, request).await };
         self.read(cx, &request.group, request.local, request, read).await
     }
 
@@ -50,6 +50,7 @@ impl AdminService {
 
 async fn read_queue(
     service: &BrokerService,
+    cx: &RequestContext,
     group: &BrokerGroup,
     request: &ReadQueueRequest,
 ) -> Result<ReadQueueResponse> {
@@ -67,6 +68,7 @@ async fn read_queue(
         max => RECORDS_MAX.min(max as usize),
     };
     let (page, stored) = read_existing(view, &topic, id, request.from, limit).await?;
+    stored.iter().try_for_each(|stored| service.authorize_record(cx, &topic.name, &stored.record))?;
     let records = queue_records(service, stored.into_iter().zip(page.first..).collect(), request.raw).await?;
     Ok(ReadQueueResponse {
         result: Some(ok(false)),

@@ -2,6 +2,7 @@
 
 use mq_protocol::cluster::{GivenUp, ListGivenUpRequest, ListGivenUpResponse};
 use mq_protocol::message::properties::{Properties, name};
+use mq_protocol::names::resource_key;
 
 use super::{AdminService, ok};
 use crate::group::BrokerGroup;
@@ -16,13 +17,20 @@ const DEFAULT_PAGE_SIZE: usize = 32;
 const MAX_PAGE_SIZE: usize = 64;
 
 impl AdminService {
-    /// Lists the expired transactions known to this member.
+    /// Lists the expired transactions known to this member, without the keys of topics that the user is denied.
     pub async fn list_given_up(
         &self,
         cx: &RequestContext,
         request: &ListGivenUpRequest,
     ) -> Result<ListGivenUpResponse> {
-        traced(cx, "list_given_up", async { list(&*self.group(&request.group)?, request).await }).await
+        let mut response =
+            traced(cx, "list_given_up", async { list(&*self.group(&request.group)?, request).await }).await?;
+        for GivenUp { namespace, topic, keys, .. } in &mut response.transactions {
+            if self.broker.authorize_origin(cx, resource_key(namespace, topic)).is_err() {
+                keys.clear();
+            }
+        }
+        Ok(response)
     }
 }
 

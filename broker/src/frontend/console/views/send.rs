@@ -9,13 +9,13 @@ use mq_protocol::{convert, topic_type, v2};
 use tonic::metadata::MetadataMap;
 
 use super::Outcome;
-use super::topics::{is_derived, offsets_request};
+use super::topics::offsets_request;
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::params::{bad_request, topic_url};
 use crate::frontend::console::session::{Session, audit};
 use crate::frontend::console::widgets::{card, field, label, text_field};
 use crate::frontend::grpc::decode;
-use crate::model::{MessageType, Resource, Result};
+use crate::model::{MessageType, Resource, Result, is_derived};
 
 const MESSAGE_ID_LENGTH: usize = 34;
 

@@ -7,7 +7,7 @@ use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{
     GetConsumerProgressRequest, ListTopicsRequest, QueueOffsetsRequest, QueueOffsetsResponse, TopicInfo,
 };
-use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX, resource_key};
+use mq_protocol::names::resource_key;
 use mq_protocol::topic_type;
 
 use super::{clients, consumers, send};
@@ -19,11 +19,7 @@ use crate::frontend::console::widgets::{
     badge, card, count, empty, filter_form, label, open_by_name, paginate, passes_filter, table, tiles, time,
     topic_link, warnings,
 };
-use crate::model::{ErrorCode, Resource, Result, resource};
-
-pub(super) fn is_derived(name: &str) -> bool {
-    name.starts_with(RETRY_PREFIX) || name.starts_with(DEAD_LETTER_PREFIX)
-}
+use crate::model::{ErrorCode, Resource, Result, is_derived, resource};
 
 fn stored(copy: &TopicInfo) -> u64 {
     copy.queue_info.iter().map(|queue| queue.max_offset.saturating_sub(queue.min_offset)).sum()

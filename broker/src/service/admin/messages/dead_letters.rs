@@ -9,11 +9,14 @@ use mq_protocol::cluster::{
     ListDeadLettersRequest, ListDeadLettersResponse, RedriveDeadLettersRequest, RedriveDeadLettersResponse,
 };
 use mq_protocol::feature_level::REDRIVE;
+use mq_protocol::message::Record;
+use mq_store::QueueId;
 
 use super::{blocking, check_deadline, check_key, indexed};
 use crate::group::BrokerGroup;
+use crate::group::consume::read::read_at;
 use crate::group::consume::redrive::{BATCH, DeadLetterQueue, Letter};
-use crate::model::{BrokerError, InvalidRequest, RequestContext, Result, resource};
+use crate::model::{BrokerError, InvalidRequest, RequestContext, Result, origin_topic, resource};
 use crate::service::admin::{AdminService, ok};
 use crate::service::validate;
 use crate::state::StateView;
@@ -37,13 +40,22 @@ impl AdminService {
             let Some(queue) = open(&group, &request.namespace, &request.consumer_group)? else {
                 return Ok(empty);
             };
+            let id = queue.id;
             let read = move || {
                 let end = queue.clamp(0..u64::MAX).end;
                 let (letters, next) = queue.page(from..end, max, with_redriven)?;
                 let letters = letters.into_iter().map(|letter| letter.info).collect();
                 Ok(ListDeadLettersResponse { letters, next, pending: queue.pending(0..end), end, ..empty })
             };
-            blocking(read).await
+            let response: ListDeadLettersResponse = blocking(read).await?;
+            self.authorize_letters(
+                cx,
+                &group,
+                id,
+                response.letters.iter().map(|letter| letter.offset).collect(),
+            )
+            .await?;
+            Ok(response)
         };
         self.on_any_leader(cx, &request.group, request, list).await
     }
@@ -69,6 +81,13 @@ impl AdminService {
                 false => Ok((find(&view, &source, ids, deadline)?, None)),
             };
             let (letters, next) = blocking(select).await?;
+            self.authorize_letters(
+                cx,
+                &group,
+                queue.id,
+                letters.iter().map(|letter| letter.info.offset).collect(),
+            )
+            .await?;
             let results = state.consumer.redrive(letters, request.dry_run, term, deadline).await?;
             let changed =
                 !request.dry_run && results.iter().any(|result| result.outcome() == Outcome::Redriven);
@@ -76,6 +95,31 @@ impl AdminService {
             Ok(RedriveDeadLettersResponse { result: Some(ok(changed)), results, next, end, remaining })
         };
         self.on_any_leader(cx, &request.group, request, redrive).await
+    }
+
+    /// Checks the original topics of the letters at `offsets`. Only the records name them with their namespaces.
+    async fn authorize_letters(
+        &self,
+        cx: &RequestContext,
+        group: &BrokerGroup,
+        queue: QueueId,
+        offsets: Vec<u64>,
+    ) -> Result<()> {
+        if !self.broker.guard.is_enabled() {
+            return Ok(());
+        }
+        let view = group.open()?.view.clone();
+        let origins = blocking(move || {
+            let mut origins = BTreeSet::new();
+            for offset in offsets {
+                let Some((_, stored)) = read_at(&view, queue, offset)? else { continue };
+                origins.insert(origin_topic(
+                    &Record::parse(&stored.record).map_err(BrokerError::malformed_record)?,
+                ));
+            }
+            Ok(origins)
+        });
+        origins.await?.into_iter().try_for_each(|origin| self.broker.authorize_origin(cx, origin))
     }
 }
 

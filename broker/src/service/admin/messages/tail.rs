@@ -47,6 +47,8 @@ impl AdminService {
             };
             let from = request.start;
             let Page { start, hits, mut next, mut more } = blocking(move || scan.run(from)).await?;
+            hits.iter()
+                .try_for_each(|hit| self.broker.authorize_record(cx, &topic.name, &hit.stored.record))?;
             let stored = hits.iter().map(|hit| (hit.stored.clone(), hit.offset)).collect();
             let records = queue_records(&self.broker, stored, false).await?;
             if let Some(omitted) = hits.get(records.len()) {

@@ -31,15 +31,19 @@ pub(super) fn rules(mut topics: Permissions, groups: &Permissions, admin: bool) 
     if !trace.contains(&AclAction::Pub) {
         topics.named.insert(TRACE_TOPIC.to_owned(), if trace == SUB { PUB_SUB } else { PUB });
     }
-    let mut rules = topics.rules("Topic", PUB_SUB);
-    rules.extend(groups.rules("Group", SUB));
-    rules.extend(admin.then(|| rule(AclPolicy::Default, "*", AclDecision::Allow, &ADMIN_ACTIONS)));
+    let mut rules = topics.rules("Topic", PUB_SUB, admin);
+    rules.extend(groups.rules("Group", SUB, admin));
+    if admin {
+        // The denial of `Sub` has taken the one default rule for `Topic:*`.
+        let publish = if topics.default == PUB { PUB } else { DENY };
+        rules.push(rule(AclPolicy::Default, "*", AclDecision::Allow, &[publish, &ADMIN_ACTIONS].concat()));
+    }
     rules
 }
 
 impl Permissions {
     /// `relevant` has the actions that RocketMQ 4 checks for this kind of resource.
-    fn rules(&self, kind: &str, relevant: Permission) -> Vec<AclRule> {
+    fn rules(&self, kind: &str, relevant: Permission, admin: bool) -> Vec<AclRule> {
         let effective = |permission: Permission| -> Vec<_> {
             relevant.iter().copied().filter(|action| permission.contains(action)).collect()
         };
@@ -58,7 +62,10 @@ impl Permissions {
                 rules.push(rule(AclPolicy::Default, &resource, AclDecision::Deny, &withheld));
             }
         }
-        if !default.is_empty() {
+        if admin && !default.contains(&AclAction::Sub) {
+            // `Get` and `Update` would otherwise allow message queries and commits.
+            rules.push(rule(AclPolicy::Default, &format!("{kind}:*"), AclDecision::Deny, SUB));
+        } else if !default.is_empty() {
             rules.push(rule(AclPolicy::Default, &format!("{kind}:*"), AclDecision::Allow, &default));
         }
         rules

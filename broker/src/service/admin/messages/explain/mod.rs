@@ -61,7 +61,11 @@ impl AdminService {
                 consumer,
                 deadline,
             };
-            let response = blocking(move || inquiry.run()).await?;
+            let ((trails, truncated), inquiry) = blocking(move || Ok((inquiry.trails()?, inquiry))).await?;
+            for item in trails.iter().flatten() {
+                self.broker.authorize_origin(cx, item.origin_topic.clone())?;
+            }
+            let response = blocking(move || inquiry.run(&trails, truncated)).await?;
             absence.filter(|_| response.messages.is_empty()).map_or(Ok(response), Err)
         };
         self.on_any_leader(cx, &request.group, request, explain).await
@@ -94,8 +98,7 @@ struct Inquiry {
 }
 
 impl Inquiry {
-    fn run(&self) -> Result<ExplainMessageResponse, BrokerError> {
-        let (trails, truncated) = self.trails()?;
+    fn run(&self, trails: &[Trail], truncated: bool) -> Result<ExplainMessageResponse, BrokerError> {
         let mut messages = Vec::new();
         for trail in trails.iter().rev().take(MESSAGES_MAX) {
             messages.extend(self.explain(trail)?);

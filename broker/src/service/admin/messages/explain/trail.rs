@@ -12,7 +12,7 @@ use mq_store::{ItemRead, LogIndex, LogOffset, QueueId};
 
 use super::Inquiry;
 use crate::group::consume::read;
-use crate::model::BrokerError;
+use crate::model::{BrokerError, origin_topic};
 use crate::service::admin::messages::{check_deadline, indexed};
 use crate::state::Topic;
 use crate::state::pointers::PointerTarget;
@@ -30,6 +30,8 @@ pub(super) type Trail = Vec<Item>;
 
 pub(super) struct Item {
     pub topic: Arc<Topic>,
+    /// The topic that the message was first sent to.
+    pub origin_topic: String,
     pub queue: QueueId,
     /// `None` for a delayed or half message that no pointer has put in the queue.
     pub offset: Option<u64>,
@@ -150,6 +152,7 @@ impl Inquiry {
         let text = |key| properties.get(key).unwrap_or_default().to_owned();
         Ok(((queue.topic_id, queue.incarnation) == (topic.id, topic.incarnation)).then(|| Item {
             topic: Arc::clone(topic),
+            origin_topic: origin_topic(&record),
             queue,
             offset,
             pending,
