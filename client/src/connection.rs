@@ -1,4 +1,5 @@
-//! Connection pool. Connections are opened on demand and discarded after any transport error.
+//! Connection pool. Connections are opened on demand and discarded after any transport error, or once their host
+//! name no longer resolves to their peer.
 //!
 //! An HTTP/2 connection processes its streams serially, so a busy address gets several connections. Connect
 //! failures are reported separately from later errors, because only they guarantee that nothing was sent.
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use mq_runtime::dns_watch::DnsWatch;
 use parking_lot::Mutex;
 
 use crate::error::{Cause, ConfigError};
@@ -48,7 +50,7 @@ struct Slot {
 
 #[derive(Debug, Default)]
 struct SlotState {
-    channel: Option<Channel>,
+    channel: Option<(Channel, DnsWatch)>,
     /// Incremented per connection, so that a late failure report cannot discard a newer connection.
     generation: u64,
     failure: Option<(Instant, Cause)>,
@@ -100,7 +102,8 @@ impl Pool {
     async fn channel(&self, node: &Node, slot: usize) -> Result<(Channel, u64), Cause> {
         let requested_at = Instant::now();
         let mut state = node.slots[slot].state.lock().await;
-        if let Some(channel) = &state.channel {
+        state.channel.take_if(|(_, watch)| watch.is_stale());
+        if let Some((channel, _)) = &state.channel {
             return Ok((channel.clone(), state.generation));
         }
         if let Some((when, cause)) = &state.failure
@@ -108,14 +111,17 @@ impl Pool {
         {
             return Err(cause.clone());
         }
-        let connected = Box::pin(self.connector.connect(&node.address, self.connect_timeout)).await;
+        let watch = DnsWatch::new(&node.address);
+        let connected =
+            Box::pin(self.connector.connect_watched(&node.address, self.connect_timeout, watch.clone()))
+                .await;
         *node.tls_problem.lock() =
             connected.as_ref().err().filter(|cause| is_handshake_failure(cause)).cloned();
         match connected {
             Ok(channel) => {
                 node.slots[slot].responded.store(false, Ordering::Relaxed);
                 state.generation += 1;
-                state.channel = Some(channel.clone());
+                state.channel = Some((channel.clone(), watch));
                 state.failure = None;
                 Ok((channel, state.generation))
             }

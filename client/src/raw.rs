@@ -16,13 +16,16 @@ use std::io;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use mq_runtime::dns_watch::DnsWatch;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Endpoint, Uri};
+use tower::ServiceExt as _;
 
 use crate::connection::{check_address, error_chain};
 use crate::credentials::Credentials;
@@ -68,11 +71,39 @@ impl Connector {
 
     /// Connects to `host:port` within `timeout`, or four times as long with TLS.
     pub async fn connect(&self, address: &str, timeout: Duration) -> Result<Channel, Cause> {
+        self.connect_watched(address, timeout, DnsWatch::new(address)).await
+    }
+
+    /// Like [`Self::connect`], for a pool that replaces the channel once `watch` is stale.
+    pub(crate) async fn connect_watched(
+        &self,
+        address: &str,
+        timeout: Duration,
+        watch: DnsWatch,
+    ) -> Result<Channel, Cause> {
         let failed = |reason| Cause::Connect { address: address.to_owned(), reason };
         let endpoint = self.endpoint(address, timeout).map_err(|error| failed(error.to_string()))?;
         let timeout = endpoint.get_connect_timeout().unwrap_or(timeout);
-        let connected = tokio::time::timeout(timeout, self.connect_endpoint(endpoint)).await;
-        connected.map_err(|_| failed(format!("timed out after {} ms", timeout.as_millis())))?
+        let connecting = async {
+            if let Some(tls) = &self.tls {
+                let dialer = dialer(tls.clone()).map_response(move |io: TokioIo<TlsStream<TcpStream>>| {
+                    TokioIo::new(watch.attach(io.inner().get_ref().0.peer_addr().ok(), io.into_inner()))
+                });
+                return with_https_scheme(endpoint).connect_with_connector(dialer).await;
+            }
+            let mut tcp = HttpConnector::new();
+            tcp.set_nodelay(true);
+            tcp.set_connect_timeout(Some(timeout));
+            let attach = move |io: TokioIo<TcpStream>| {
+                TokioIo::new(watch.attach(io.inner().peer_addr().ok(), io.into_inner()))
+            };
+            endpoint.connect_with_connector(tcp.map_response(attach)).await
+        };
+        let connected = tokio::time::timeout(timeout, connecting).await;
+        let connected =
+            connected.map_err(|_| failed(format!("timed out after {} ms", timeout.as_millis())))?;
+        let channel = connected.map_err(|error| failed(error_chain(&error)))?;
+        Ok(Channel::new(channel, Signer(self.credentials.clone())))
     }
 
     /// Like [`Self::connect`], but connects when the first request is made.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::time::Duration;
 
+use mq_runtime::dns_watch::DnsWatch;
 use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
@@ -16,10 +17,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// The pool is emptied at this size. Addresses come from Raft memberships, so it is not reached in practice.
 const CHANNELS_MAX: usize = 256;
 
-/// Caches one channel per address. The default value connects in plaintext.
+/// Caches one channel per address, while the address resolves to its peer. The default value connects in plaintext.
 #[derive(Debug, Default)]
 pub struct ChannelPool {
-    channels: Mutex<HashMap<String, Channel>>,
+    channels: Mutex<HashMap<String, (Channel, DnsWatch)>>,
     tls: NodeTls,
 }
 
@@ -32,7 +33,7 @@ impl ChannelPool {
     /// Returns the channel to `host:port`, which connects on first use, or `None` if the address is malformed.
     pub fn get(&self, address: &str) -> Option<Channel> {
         let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(address) {
+        if let Some((channel, _)) = channels.get(address).filter(|(_, watch)| !watch.is_stale()) {
             return Some(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
@@ -41,11 +42,12 @@ impl ChannelPool {
             .keep_alive_timeout(KEEP_ALIVE)
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(8 << 20);
-        let channel = self.tls.channel(endpoint, CONNECT_TIMEOUT);
+        let watch = DnsWatch::new(address);
+        let channel = self.tls.watched_channel(endpoint, CONNECT_TIMEOUT, watch.clone());
         if channels.len() >= CHANNELS_MAX {
             channels.clear();
         }
-        channels.insert(address.to_owned(), channel.clone());
+        channels.insert(address.to_owned(), (channel.clone(), watch));
         Some(channel)
     }
 }

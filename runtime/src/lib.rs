@@ -6,6 +6,8 @@
 
 pub mod addresses;
 pub mod clock;
+#[doc(hidden)]
+pub mod dns_watch;
 pub mod exit;
 pub mod host_port;
 pub mod random;

@@ -1,5 +1,6 @@
 //! Tests that run real processes. See `tests/README.md`.
 
+mod address_swap;
 mod addresses;
 mod backup;
 mod cluster_objects;

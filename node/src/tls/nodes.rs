@@ -10,7 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use mq_runtime::dns_watch::DnsWatch;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
@@ -24,6 +26,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio_rustls::{StartHandshake, TlsConnector, client, server};
 use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
 
 use super::pem::{Identity, PemFile};
 use super::reload::{Reload, Reloading};
@@ -94,20 +97,39 @@ impl NodeTls {
     /// `connect_timeout` limits the TCP handshake. `endpoint` must not have one of its own, because tonic would apply
     /// it to the TLS handshake too, and would not report it as a failure to connect.
     pub fn channel(&self, endpoint: Endpoint, connect_timeout: Duration) -> Channel {
+        let watch = DnsWatch::new(endpoint.uri().authority().map_or("", |authority| authority.as_str()));
+        self.watched_channel(endpoint, connect_timeout, watch)
+    }
+
+    /// Like [`Self::channel`], for a pool that replaces the channel once `watch` is stale.
+    #[doc(hidden)]
+    pub fn watched_channel(&self, endpoint: Endpoint, connect_timeout: Duration, watch: DnsWatch) -> Channel {
         let Some(enabled) = self.enabled.clone().filter(|_| self.mode >= NodeTlsMode::Preferred) else {
-            return endpoint.connect_timeout(connect_timeout).tcp_nodelay(true).connect_lazy();
+            let mut tcp = HttpConnector::new();
+            tcp.enforce_http(false);
+            tcp.set_nodelay(true);
+            tcp.set_connect_timeout(Some(connect_timeout));
+            let attach = move |io: TokioIo<TcpStream>| {
+                TokioIo::new(watch.attach(io.inner().peer_addr().ok(), io.into_inner()))
+            };
+            return endpoint.connect_with_connector_lazy(tcp.map_response(attach));
         };
         let warnings = Arc::clone(&self.warnings);
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: http::Uri| {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-            let (enabled, warnings) = (enabled.clone(), Arc::clone(&warnings));
+            let (enabled, warnings, watch) = (enabled.clone(), Arc::clone(&warnings), watch.clone());
             // A channel polls its connector only while a request waits, and a request may time out sooner than
             // the handshakes take.
             let (sender, connected) = oneshot::channel();
             mq_runtime::tasks::spawn("connect to a node", async move {
                 drop(sender.send(enabled.connect(&address, connect_timeout, &warnings).await));
             });
-            async move { connected.await.map_err(io::Error::other)?.map(TokioIo::new) }
+            async move {
+                let stream = connected.await.map_err(io::Error::other)??;
+                io::Result::Ok(TokioIo::new(
+                    watch.attach(stream.get_ref().0.get_ref().peer_addr().ok(), stream),
+                ))
+            }
         }))
     }
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mq_node::tls::NodeTls;
 use mq_protocol::cluster::raft_append_client::RaftAppendClient;
 use mq_protocol::cluster::raft_bulk_client::RaftBulkClient;
 use mq_protocol::cluster::raft_control_client::RaftControlClient;
+use mq_runtime::dns_watch::DnsWatch;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
@@ -15,6 +16,8 @@ use tonic::transport::{Channel, Endpoint};
 use super::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Limits the rate of reconnects while an address leads to the wrong node.
+const DISCARD_AGE_MIN: Duration = Duration::from_secs(2);
 
 /// The connections to one process.
 #[derive(Debug)]
@@ -22,6 +25,8 @@ pub(crate) struct Peer {
     control: Channel,
     append: Channel,
     bulk: Channel,
+    watch: DnsWatch,
+    created: Instant,
 }
 
 impl Peer {
@@ -54,14 +59,22 @@ impl Peers {
     }
 
     /// Returns the cached connections to `address`. They connect on first use and reconnect after a failure.
+    /// They are replaced once the address no longer resolves to their peer.
     pub(crate) fn get(&self, address: &str) -> Result<Arc<Peer>, String> {
         let mut by_address = self.by_address.lock();
-        if let Some(peer) = by_address.get(address) {
+        if let Some(peer) = by_address.get(address).filter(|peer| !peer.watch.is_stale()) {
             return Ok(peer.clone());
         }
         let peer = self.connect_uncached(address)?;
         by_address.insert(address.to_owned(), peer.clone());
         Ok(peer)
+    }
+
+    /// Discards connections that have reached the wrong node. Behind a proxy, DNS would not show that.
+    pub(crate) fn discard(&self, wrong: &Arc<Peer>) {
+        if wrong.created.elapsed() >= DISCARD_AGE_MIN {
+            self.by_address.lock().retain(|_, peer| !Arc::ptr_eq(peer, wrong));
+        }
     }
 
     /// Returns uncached connections, for a process that is not yet a member.
@@ -79,8 +92,9 @@ impl Peers {
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(FRAME_SIZE);
         let _entered = self.runtime.enter();
-        let [control, bulk, append] =
-            [endpoint, append.clone(), append].map(|endpoint| self.tls.channel(endpoint, CONNECT_TIMEOUT));
-        Ok(Arc::new(Peer { control, append, bulk }))
+        let watch = DnsWatch::new(address);
+        let [control, bulk, append] = [endpoint, append.clone(), append]
+            .map(|endpoint| self.tls.watched_channel(endpoint, CONNECT_TIMEOUT, watch.clone()));
+        Ok(Arc::new(Peer { control, append, bulk, watch, created: Instant::now() }))
     }
 }

@@ -3,6 +3,7 @@
 
 mod commit_pacing;
 mod in_flight;
+pub(crate) mod reversions;
 mod revocable;
 
 use std::sync::Arc;
@@ -93,6 +94,12 @@ fn from_status(status: &Status) -> RPCError<TypeConfig> {
     }
 }
 
+/// Returns whether a request was rejected because it is meant for another process. Every release names the field so.
+fn is_from_wrong_node(status: &Status) -> bool {
+    status.code() == Code::FailedPrecondition
+        && [": node id is ", ": cluster is "].iter().any(|field| status.message().contains(field))
+}
+
 fn encode_append(
     endpoint: &Endpoint,
     target: NodeId,
@@ -125,6 +132,14 @@ impl MemberClient {
         self.endpoint.peers.get(now.as_ref().unwrap_or(&self.address)).map_err(unreachable)
     }
 
+    fn discard_if_wrong(&self, status: &Status) {
+        if is_from_wrong_node(status)
+            && let Ok(peer) = self.peer()
+        {
+            self.endpoint.peers.discard(&peer);
+        }
+    }
+
     fn receiver(&self) -> Receiver {
         let peer = self.peer().map_err(|error| error.to_string());
         Receiver { id: self.target, peer, is_witness: self.to_witness }
@@ -147,6 +162,7 @@ impl MemberClient {
         let response = tokio::time::timeout(timeout, sent)
             .await
             .map_err(|_| network_error(format!("node {}: no response within {timeout:?}", self.target)))?
+            .inspect_err(|status| self.discard_if_wrong(status))
             .map_err(|status| from_status(&status))?
             .into_inner();
         self.endpoint.local.check_response(header(&response), self.target, Uuid::Equal).map_err(
@@ -209,7 +225,13 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             .send_request(option.hard_ttl(), control.heartbeat(request), |response| response.header.as_ref())
             .await?;
         self.observe(&response);
-        convert::append_result_from_wire(response).map(AppendResponse::from).map_err(network_error)
+        let response =
+            AppendResponse::from(convert::append_result_from_wire(response).map_err(network_error)?);
+        // A heartbeat names the member's last matched entry.
+        if response.is_conflict() {
+            self.endpoint.reversions.record(self.target).await;
+        }
+        Ok(response)
     }
 
     fn stream_append<'s, S>(
@@ -241,7 +263,11 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        send_snapshot(&self.endpoint, self.receiver(), vote, snapshot.snapshot, cancel).await
+        let epoch = self.endpoint.reversions.epoch(self.target).await;
+        let response =
+            send_snapshot(&self.endpoint, self.receiver(), vote, snapshot.snapshot, cancel).await?;
+        let current = epoch.lock().await;
+        current.map(|_| response).map_err(|reason| StreamingError::Network(NetworkError::from_string(reason)))
     }
 
     async fn transfer_leader(
@@ -280,6 +306,7 @@ impl MemberClient {
         let input =
             Box::pin(pace_commits(futures::stream::iter([first]).chain(input), commit_pacing::INTERVAL));
         let stall = self.endpoint.append_stall;
+        let epoch = self.endpoint.reversions.epoch(self.target).await;
         let mut append = self.peer()?.append();
         let window = Arc::new(Semaphore::new(self.endpoint.append_window));
         let in_flight = Arc::new(InFlight::new(self.endpoint.in_flight_to(self.target)));
@@ -293,20 +320,27 @@ impl MemberClient {
         let responses = tokio::time::timeout(stall, opened)
             .await
             .map_err(|_| network_error(format!("node {}: no stream within {stall:?}", self.target)))?
+            .inspect_err(|status| self.discard_if_wrong(status))
             .map_err(|status| from_status(&status))?
             .into_inner();
-        let incoming = futures::stream::unfold(Some((responses, Instant::now())), move |state| {
+        let incoming = futures::stream::unfold(Some((responses, Instant::now(), None)), move |state| {
             let _owned_by_responses = &guard;
-            let (window, in_flight) = (window.clone(), in_flight.clone());
+            let (window, in_flight, epoch) = (window.clone(), in_flight.clone(), epoch.clone());
             async move {
-                let (mut responses, last_ack) = state?;
+                let (mut responses, last_ack, epoch_guard) = state?;
+                // openraft polls again after it has queued the previous result for its core, so no conflict overtakes it.
+                drop(epoch_guard);
                 match self.next_response(&mut responses, &in_flight, last_ack, stall).await {
                     Ok(None) => None,
                     Ok(Some(result)) => {
+                        let epoch_guard = match epoch.lock().await {
+                            Ok(guard) => Some(guard),
+                            Err(reason) => return Some((Err(network_error(reason)), None)),
+                        };
                         in_flight.acknowledge();
                         window.add_permits(1);
                         // A rejection ends the stream; openraft opens a new one.
-                        let state = result.is_ok().then(|| (responses, Instant::now()));
+                        let state = result.is_ok().then(|| (responses, Instant::now(), epoch_guard));
                         Some((Ok(result), state))
                     }
                     Err(error) => Some((Err(error), None)),
@@ -375,6 +409,7 @@ impl MemberClient {
                 },
             }
         };
+        let response = response.inspect_err(|status| self.discard_if_wrong(status));
         let Some(response) = response.map_err(|status| from_status(&status))? else { return Ok(None) };
         self.endpoint
             .local

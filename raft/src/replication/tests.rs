@@ -80,3 +80,42 @@ async fn a_commit_of_a_later_term_is_not_sent() {
     }
     fixture.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_success_from_before_a_reversion_is_not_reported_after_it() {
+    let mut fixture = Fixture::new().await;
+    let (endpoint, address) = (fixture.client.endpoint.clone(), fixture.client.address.clone());
+    let mut heartbeats = MemberClient { endpoint, address, purpose: Purpose::Heartbeat, ..fixture.client };
+    let open = || fixture.client.open_stream(futures::stream::iter([fixture.request()]));
+    let mut late = open().await.expect("opened");
+
+    // The follower lacks the entry that the leader takes for matched.
+    let prev_log_id = Some(LogId::new_term_index(fixture.vote.leader_id.term, 1_000));
+    let heartbeat = AppendRequest { prev_log_id, ..fixture.request() };
+    let response = heartbeats.append_entries(heartbeat, RPCOption::new(Duration::from_secs(30))).await;
+    assert!(response.expect("a response").is_conflict());
+    let result = late.next().await;
+    assert!(matches!(result, Some(Err(_))), "{result:?}");
+
+    let mut fresh = open().await.expect("opened");
+    assert!(matches!(fresh.next().await, Some(Ok(Ok(_)))));
+    let mut conflict = Box::pin(heartbeats.endpoint.reversions.record(heartbeats.target));
+    assert!(futures::poll!(&mut conflict).is_pending(), "it would overtake the success");
+    tokio::join!(fresh.next(), conflict);
+    drop((late, fresh));
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_to_another_node_are_replaced() {
+    let mut fixture = Fixture::new().await;
+    fixture.client.target = 99;
+    let (wrong, deadline) = (fixture.client.peer().expect("valid"), Instant::now() + Duration::from_secs(30));
+    while Arc::ptr_eq(&wrong, &fixture.client.peer().expect("valid")) {
+        assert!(Instant::now() < deadline, "the connections are kept");
+        let (request, option) = (fixture.request(), RPCOption::new(Duration::from_secs(30)));
+        assert!(fixture.client.append_entries(request, option).await.is_err());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    fixture.cluster.stop().await;
+}
