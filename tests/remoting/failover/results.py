@@ -27,6 +27,8 @@ class Row:
     last_failure_s: float | None = None
     gap_s: float | None = None
     first_error: str = ""
+    # The broker group and the key of each further copy within one broker group.
+    stored_twice: list[tuple[str, str]] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
 
 
@@ -45,8 +47,7 @@ def of_producer(producer: Workload, stored: list[tuple[str, str]], fault_time: f
               gap_s=longest_gap((ack.time for ack in producer.acks), fault_time))
     if failures:
         row.last_failure_s, row.first_error = max(failure.time for failure in failures) - fault_time, failures[0].error
-    if repeated := [message for message, copies in Counter(stored).items() if copies > 1]:
-        row.violations.append(f"{len(repeated)} stored twice in one broker group, such as {repeated[0]}")
+    row.stored_twice = [message for message, copies in Counter(stored).items() for _ in range(1, copies)]
     return row
 
 
@@ -89,6 +90,11 @@ def of_restarted(consumer: Workload, markers: set[str], backlog: int) -> Row:
 
 def missed_targets(row: Row, layout: str, fault: str, check_gap: bool) -> Iterable[str]:
     yield from row.violations
+    # Here the sends that were in flight are retried on a new connection to the same broker group.
+    reconnects = layout in ("stable-address", "haproxy") or fault == "gateway-restart"
+    in_flight = len(set(row.stored_twice)) if row.workload == "async send" else 1
+    if len(row.stored_twice) > (in_flight if reconnects else 0):
+        yield f"{len(row.stored_twice)} stored twice in one broker group, such as {row.stored_twice[0]}"
     if row.lost:
         yield f"{row.lost} acknowledged messages were lost or skipped"
     if row.workload == RESTARTED and row.duplicates:

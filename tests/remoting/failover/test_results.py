@@ -52,6 +52,11 @@ class Producers(unittest.TestCase):
         self.assertEqual((across.duplicates, missed(across)), (1, ""))
         self.assertIn("stored twice", missed(results.of_producer(producer(10, 10.5), [*self.STORED, ("a", "1")], FAULT_TIME)))
 
+    def test_a_reconnection_may_duplicate_only_the_send_in_flight(self) -> None:
+        for copies, expected in [([("a", "1")], False), ([("a", "0"), ("a", "1")], True)]:
+            row = results.of_producer(producer(10, 10.5), [*self.STORED, *copies], FAULT_TIME)
+            self.assertEqual("stored twice" in missed(row, layout="stable-address"), expected)
+
     def test_failed_sends(self) -> None:
         for client, fault, expected in [("java-4.9.8", "kill", True), ("go-master", "kill", False), ("go-master", "stop", True)]:
             failing = producer(10, 10.5, client=client)

@@ -5,8 +5,9 @@ use mq_protocol::cluster::message_admin_client::MessageAdminClient;
 use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
 use mq_protocol::cluster::{
     DeleteExpiredCommitLogRequest, DeleteSubscriptionGroupRequest, DeleteTopicRequest,
-    EndSubscriptionRequest, ExplainMessageRequest, GetConsumerProgressRequest, PutTopicRequest,
-    ResetOffsetRequest, explain_message_request::By, reset_offset_request::To,
+    EndSubscriptionRequest, ExchangeSubscriptionsRequest, ExplainMessageRequest, GetConsumerProgressRequest,
+    NamedSubscription, PutTopicRequest, ResetOffsetRequest, SubscriptionState, explain_message_request::By,
+    reset_offset_request::To,
 };
 use mq_remoting::{Client, Frame, request, response};
 
