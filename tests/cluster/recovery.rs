@@ -1,8 +1,9 @@
 //! Forced recovery from one member, and rebuilding the name servers from the brokers.
 
 use assert_cmd::Command;
+use mq_client::{Client, Tls};
 use mq_tests::{
-    Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, command, read, wait_for, wait_until,
+    Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, block_on, command, read, wait_for, wait_until,
 };
 use rustix::process::Signal;
 
@@ -227,7 +228,15 @@ fn lost_name_servers_are_rebuilt_from_the_brokers() {
         admin
     };
     anonymous("listUser").run();
-    anonymous("backup --to").arg(cluster.scratch("backup")).exits(5, "secrets");
+    anonymous("backup --to").arg(cluster.scratch("backup")).exits(5, "cannot back up");
+    // The command copies all groups at once, and may report a broker's rejection first.
+    let denial = block_on(async {
+        let tls = Tls::ca_file(cluster.security_file("ca.pem")).expect("valid");
+        let admin =
+            Client::builder().name_servers(cluster.name_servers()).tls(tls).build().expect("valid").admin();
+        admin.copy_group(&cluster.name_servers()[0], None).await?.next_response().await
+    });
+    assert!(denial.is_err_and(|error| error.to_string().contains("secrets")));
     cluster.send("orders", 51..=100);
     cluster.admin("group create --group billing").run();
     assert_exactly_once(&cluster.receive("--topic orders --group billing"), 100);

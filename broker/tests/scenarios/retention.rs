@@ -195,7 +195,12 @@ async fn unacked_messages_and_idle_groups_do_not_pin_the_log() {
         fill(&client, round * 24).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    wait_until("the log is within the retention limit", async || log_bytes() <= 5 * (64 << 10)).await;
+    wait_until("the log is within the retention limit", async || {
+        client.store(message("t", "a reason for a checkpoint")).await;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        log_bytes() <= 5 * (64 << 10)
+    })
+    .await;
     assert!(group.raft.status().log_start.0 > 0);
     // The disk-full policy purges more only after the segments below the previous bound are deleted.
     let bound = group.open().expect("open").view.floor().offset;
