@@ -59,7 +59,11 @@ impl AdminService {
         for consumer in view.groups() {
             for member in view.members(&consumer).iter().filter(|member| !member.registration.broadcasting) {
                 let subscribed = member.registration.subscriptions.iter();
-                let ids = subscribed.filter_map(|subscription| Some(view.topic("", &subscription.topic)?.id));
+                // A stopped member can stay registered after its subscription has ended.
+                let ids = subscribed
+                    .filter_map(|subscription| view.topic("", &subscription.topic))
+                    .filter(|topic| view.subscription(&consumer, topic).is_none_or(|state| !state.ended))
+                    .map(|topic| topic.id);
                 topics.entry(consumer.id).or_default().extend(ids);
             }
         }
