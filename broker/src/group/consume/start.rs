@@ -182,7 +182,7 @@ impl ConsumeService {
         let (start, query) = (self.start(key, deadline).await?, self.offset_query(group, key.queue));
         if query.is_none()
             && let Some(reused) =
-                self.first_reused(key.queue, deadline).await?.filter(|reused| offset > *reused)
+                self.first_reused(key.queue, deadline).await?.filter(|reused| offset > start.min(*reused))
         {
             // The subscription may be younger than the messages, unless the operator has chosen its start.
             let from_latest = self.view.group_by_id(key.group.id).is_some_and(|group| group.from_latest);
