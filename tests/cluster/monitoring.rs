@@ -171,6 +171,8 @@ fn consume_over_remoting(cluster: &Cluster) {
             let fields = format!("a=producers b=invoices e=0 f=0 g=1 h=0 i=UNIQ_KEY\u{1}{number:032}\u{2}");
             ids.push(call(request::SEND_MESSAGE_V2, &fields).await.text("msgId").expect("an id").to_owned());
         }
+        let fields = "consumerGroup=legacy topic=invoices queueId=0 queueOffset=0 maxMsgNums=1 sysFlag=4";
+        call(request::PULL_MESSAGE, fields).await;
         let offset = u64::from_str_radix(&ids[0][ids[0].len() - 16..], 16).expect("a physical offset");
         let fields = format!("group=legacy originTopic=invoices delayLevel=-1 offset={offset}");
         call(request::CONSUMER_SEND_MSG_BACK, &fields).await;

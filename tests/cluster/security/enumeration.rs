@@ -101,7 +101,7 @@ impl Kind {
             Self::Client => "MessagingService QueueSharing",
             Self::BrokerApi => {
                 "MessagingService QueueSharing BrokerAdmin PlacementAdmin Forwarding MemberAdmin \
-                 MessageAdmin ClientAdmin SettingsAdmin Backup"
+                 MessageAdmin ClientAdmin SettingsAdmin SubscriptionAdmin Backup"
             }
             Self::NameApi => {
                 "MessagingService Registry RegistryAdmin Kv AclAdmin AclSync MemberAdmin SettingsAdmin Backup"
