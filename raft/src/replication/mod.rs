@@ -18,6 +18,7 @@ use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_app
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use openraft::type_config::alias::SnapshotOf;
 use prost::Message;
+use tokio::sync::OwnedMutexGuard;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
@@ -53,6 +54,8 @@ pub(crate) struct MemberClient {
     address: String,
     to_witness: bool,
     purpose: Purpose,
+    /// Held from the success of a snapshot transfer until openraft has queued it and drops the transfer's client.
+    snapshot_epoch: Option<OwnedMutexGuard<u64>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -123,7 +126,7 @@ fn is_behind_purge(endpoint: &Endpoint, request: &AppendRequest) -> bool {
 impl MemberClient {
     fn new(endpoint: &Arc<Endpoint>, target: NodeId, node: &Node, purpose: Purpose) -> Self {
         let (address, to_witness) = (node.raft_address.clone(), node.role == Role::Witness);
-        Self { endpoint: endpoint.clone(), target, address, to_witness, purpose }
+        Self { endpoint: endpoint.clone(), target, address, to_witness, purpose, snapshot_epoch: None }
     }
 
     fn peer(&self) -> RpcResult<Arc<Peer>> {
@@ -266,8 +269,8 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let epoch = self.endpoint.reversions.epoch(self.target).await;
         let response =
             send_snapshot(&self.endpoint, self.receiver(), vote, snapshot.snapshot, cancel).await?;
-        let current = epoch.lock().await;
-        current.map(|_| response).map_err(|reason| StreamingError::Network(NetworkError::from_string(reason)))
+        self.snapshot_epoch = Some(epoch.lock().await.map_err(NetworkError::from_string)?);
+        Ok(response)
     }
 
     async fn transfer_leader(

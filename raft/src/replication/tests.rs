@@ -23,6 +23,7 @@ impl Fixture {
         let (leader, term) = cluster.leader().await;
         let follower = leader % 3 + 1;
         let client = MemberClient {
+            snapshot_epoch: None,
             to_witness: false,
             endpoint: cluster.group(leader).inner.cx.endpoint.clone(),
             target: follower,
@@ -85,7 +86,13 @@ async fn a_commit_of_a_later_term_is_not_sent() {
 async fn a_success_from_before_a_reversion_is_not_reported_after_it() {
     let mut fixture = Fixture::new().await;
     let (endpoint, address) = (fixture.client.endpoint.clone(), fixture.client.address.clone());
-    let mut heartbeats = MemberClient { endpoint, address, purpose: Purpose::Heartbeat, ..fixture.client };
+    let mut heartbeats = MemberClient {
+        endpoint,
+        address,
+        purpose: Purpose::Heartbeat,
+        snapshot_epoch: None,
+        ..fixture.client
+    };
     let open = || fixture.client.open_stream(futures::stream::iter([fixture.request()]));
     let mut late = open().await.expect("opened");
 
