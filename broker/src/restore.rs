@@ -27,7 +27,7 @@ pub fn restore(config: &Config, from: &Path, names: &[String]) -> Result<(), Box
     // Only the membership has addresses, and it is replaced.
     let detach: Detach<'_> = &|state, _| reset_shorter_retention(state, config);
     Restore { from, data, groups, name_server: false, families: FAMILIES, make_apply, detach }.run()?;
-    warn_of_client_offsets("when the backup began");
+    warn_of_client_offsets("the time that `mqadmin backup --verify` prints");
     Ok(())
 }
 

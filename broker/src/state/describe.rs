@@ -101,6 +101,23 @@ fn layout(family: usize) -> Layout {
     }
 }
 
+/// Returns the name, the rest of the key and the layout of a row in `meta` that consists of numbers.
+fn meta_layout(key: &[u8]) -> Option<(&'static str, &[u8], Layout)> {
+    let (name, rest, key_fields, value_fields) = if let Some(rest) = key.strip_prefix(REDRIVEN_PREFIX) {
+        ("redriven", rest, [&QUEUE[..], &[("first", 8)]].concat(), vec![("next", 8)])
+    } else if let Some(rest) = key.strip_prefix(SKIP_COUNT_PREFIX) {
+        ("skip_count", rest, layout(SKIPPED).0, vec![("reset", 8), ("restore", 8)])
+    } else {
+        (
+            "skip_range",
+            key.strip_prefix(SKIP_RANGE_PREFIX)?,
+            layout(IN_FLIGHT).0,
+            vec![("next", 8), ("by_restore", 1)],
+        )
+    };
+    Some((name, rest, (key_fields, value_fields, Vec::new())))
+}
+
 fn take<'a>(bytes: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
     let (head, rest) = bytes.split_at_checked(width)?;
     *bytes = rest;
@@ -148,21 +165,11 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
     if let Some(key) = in_meta(LOCK_PREFIX) {
         return describe_lock(key, value, line);
     }
-    if let Some(mut key) = in_meta(REDRIVEN_PREFIX) {
-        let line =
-            add(line.with("name", "redriven".to_owned()), &mut key, &[&QUEUE[..], &[("first", 8)]].concat());
-        return add(line, &mut &*value, &[("next", 8)]);
+    if let Some((name, mut key, layout)) = meta_layout(key).filter(|_| family == META) {
+        return add(add(line.with("name", name.to_owned()), &mut key, &layout.0), &mut &*value, &layout.1);
     }
     if let Some(record) = in_meta(SUBSCRIPTION_PREFIX).and_then(|_| SubscriptionCommand::decode(value).ok()) {
         return line.with("name", "subscription".to_owned()).with("record", format!("{record:?}"));
-    }
-    if let Some(mut key) = in_meta(SKIP_COUNT_PREFIX) {
-        let line = add(line.with("name", "skip_count".to_owned()), &mut key, &layout(SKIPPED).0);
-        return add(line, &mut &*value, &[("reset", 8), ("restore", 8)]);
-    }
-    if let Some(mut key) = in_meta(SKIP_RANGE_PREFIX) {
-        let line = add(line.with("name", "skip_range".to_owned()), &mut key, &layout(IN_FLIGHT).0);
-        return add(line, &mut &*value, &[("next", 8), ("by_restore", 1)]);
     }
     if let Some(key) = in_meta(SETTING_PREFIX) {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();

@@ -117,13 +117,14 @@ impl BrokerService {
             consumer_group::create(broker, group, search, term, deadline).await?;
         }
         let open = broker.open()?;
-        let mut unfenced_consumers = Vec::new();
+        let (mut unfenced_consumers, mut subscribed) = (Vec::new(), false);
         if let Some(found) = open.view.group(&group.namespace, &group.name)
             && let Some(known) = open.view.topic(&topic.namespace, &topic.name)
         {
             unfenced_consumers = unfenced(open, &found, &known);
             let members = open.view.members(&found);
             if members.is_empty() || members.iter().any(|member| !member.registration.broadcasting) {
+                subscribed = open.view.subscription(&found, &known).is_none_or(|state| state.ended);
                 self.subscribe(broker, (group, &known), Coverage::FirstRequest, term, deadline).await?;
             } else if open.view.subscription(&found, &known).is_none() {
                 // Nobody will move the cursors of a broadcasting group, so they must not imply a subscription.
@@ -146,7 +147,7 @@ impl BrokerService {
         if !unfenced_consumers.is_empty() {
             tracing::warn!(group = broker.name, consumer_group = group.name, topic = topic.name, consumers = ?unfenced_consumers, "running pull consumers can undo the offset reset");
         }
-        Ok(ResetOffsetResponse { result: None, queues, unfenced_consumers })
+        Ok(ResetOffsetResponse { result: None, queues, unfenced_consumers, subscribed })
     }
 
     /// Tells the push consumers that the fence does not reach: broadcast consumers, and those that have stopped pulling

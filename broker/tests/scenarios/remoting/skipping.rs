@@ -306,6 +306,25 @@ async fn a_seek_counts_what_it_skips_and_a_failover_counts_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_reset_reports_that_it_began_a_subscription() {
+    let (_env, configs, brokers) = started(1).await;
+    for expected in [true, false] {
+        let to = Some(To::StoreTime(0));
+        let rewind = ResetOffsetRequest {
+            topic: "t".into(),
+            subscription_group: "g".into(),
+            to,
+            ..Default::default()
+        };
+        assert_eq!(
+            admin(&configs[0]).reset_offset(rewind).await.expect("a response").into_inner().subscribed,
+            expected
+        );
+    }
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_reset_counts_only_unacknowledged_deliveries() {
     let (_env, configs, brokers) = started(1).await;
     let (client, grpc) = (&mut connect(&configs[0]).await, support::Client::for_node(&configs[0]));

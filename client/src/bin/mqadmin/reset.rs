@@ -100,12 +100,13 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
     };
     let survey = groups.ask(reset).await.for_topic(&groups.admin, namespace, topic).await;
     let (mut rows, mut values, mut unknown_group) = (Vec::new(), Vec::new(), None);
-    let mut unfenced = BTreeSet::new();
+    let (mut unfenced, mut subscribed) = (BTreeSet::new(), false);
     for (broker_group, result) in survey.found {
         if let Err(cause) = &result {
             unknown_group = Some(CliError::not_found(format!("not reset in {broker_group}: {cause}")));
         }
         let response = result.unwrap_or_default();
+        subscribed |= response.subscribed;
         unfenced.extend(response.unfenced_consumers);
         for reset in response.queues {
             values.push(json!({
@@ -120,6 +121,13 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
         output::json(&json!(values))?;
     } else if !rows.is_empty() {
         output::table(&["BROKER GROUP", "QUEUE", "BEFORE", "AFTER"], rows)?;
+    }
+    if subscribed {
+        output::warning(format!(
+            "the reset has subscribed {} to {topic}. If its consumers broadcast, it has not reached them: run \
+             `mqadmin group unsubscribe`, and repeat it while they run",
+            arguments.group
+        ));
     }
     for consumer in unfenced {
         output::warning(format!(

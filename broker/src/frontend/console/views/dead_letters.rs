@@ -78,6 +78,9 @@ async fn overview_row(session: &Session, request: &ListDeadLettersRequest) -> Ma
         tr {
             th scope="row" { a href=(group_url(LIST, &group, &[])) { (label(&group)) } }
             @match gathered {
+                Ok(gathered) if !gathered.gaps.is_empty() => {
+                    td.wrap colspan="2" { "At least " (count(pending(&gathered.found))) ". " (gathered.gaps.join(" ")) }
+                }
                 Ok(gathered) => {
                     @let letters = gathered.found.iter().flat_map(|(_, response)| &response.letters);
                     td.number.strong { (count(pending(&gathered.found))) }

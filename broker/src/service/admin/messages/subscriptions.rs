@@ -28,7 +28,8 @@ impl AdminService {
             if !open.view.records_subscriptions() {
                 let (name, level) = (&broker.name, broker.raft.status().feature_level);
                 let detail = format!(
-                    "ending a subscription needs feature level {SUBSCRIPTIONS}; broker group {name:?} is at level {level}"
+                    "ending a subscription needs feature level {SUBSCRIPTIONS}, and broker group {name:?} is at \
+                     {level}; run `mqadmin feature-level raise`"
                 );
                 return Err(BrokerError::Unsupported { detail }.into());
             }

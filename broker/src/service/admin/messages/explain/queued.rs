@@ -136,7 +136,7 @@ impl Inquiry {
                 ("restore", "a consumer kept its position from before a restore or forced recovery")
             }
             None if !reset && !self.consumer.from_latest && offset < deliveries.recorded_start(&key)? => {
-                let reason = "It was stored before the consumer group subscribed, and was delivered only if a consumer \
+                let reason = "It was stored before the group's current subscription began, and was delivered only earlier or if a consumer \
                               asked for older messages.";
                 return Some(verdict(State::BeforeStart, reason));
             }
@@ -213,6 +213,10 @@ impl Inquiry {
             verdict(State::ConsumptionDisabled, "Consumption is disabled for the consumer group.")
         } else if !item.topic.readable() {
             verdict(State::ConsumptionDisabled, "The topic has no read permission.")
+        } else if clients.is_empty()
+            && self.view.subscription(&self.consumer, &item.topic).is_some_and(|state| state.ended)
+        {
+            verdict(State::NoConsumer, "The group's subscription to the topic has ended.")
         } else if clients.is_empty() {
             verdict(
                 State::NoConsumer,
