@@ -122,11 +122,21 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
     } else if !rows.is_empty() {
         output::table(&["BROKER GROUP", "QUEUE", "BEFORE", "AFTER"], rows)?;
     }
+    warn_of_consumers(&arguments, subscribed, &unfenced);
+    survey.gaps.check("the reset is incomplete: no result from")?;
+    unknown_group.or(unknown_topic).map_or(Ok(()), Err)
+}
+
+/// Warns of the consumers that the reset may have missed, or that can undo it.
+fn warn_of_consumers(
+    ResetOffset { group, topic, .. }: &ResetOffset,
+    subscribed: bool,
+    unfenced: &BTreeSet<String>,
+) {
     if subscribed {
         output::warning(format!(
-            "the reset has subscribed {} to {topic}. If its consumers broadcast, it has not reached them: run \
-             `mqadmin group unsubscribe`, and repeat it while they run",
-            arguments.group
+            "the reset has subscribed {group} to {topic}. If its consumers broadcast, it has not reached them: run \
+             `mqadmin group unsubscribe`, and repeat it while they run"
         ));
     }
     for consumer in unfenced {
@@ -135,6 +145,4 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliR
             printable::text(consumer)
         ));
     }
-    survey.gaps.check("the reset is incomplete: no result from")?;
-    unknown_group.or(unknown_topic).map_or(Ok(()), Err)
 }
