@@ -149,6 +149,17 @@ impl ConsumeService {
         Ok(resets)
     }
 
+    /// Fails if a reset of this queue would be rejected.
+    pub(crate) fn check_reset(&self, topic: &Topic, queue: u32, to: ResetTo) -> Result<(), BrokerError> {
+        let id = queue_id(topic, queue)?;
+        match to {
+            ResetTo::Offset(offset) if offset > self.view.queue_range(id).1 => {
+                Err(self.out_of_range(id, offset))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn check_commit(
         &self,
         subscription: Subscription<'_>,

@@ -121,6 +121,8 @@ impl BrokerService {
         if let Some(found) = open.view.group(&group.namespace, &group.name)
             && let Some(known) = open.view.topic(&topic.namespace, &topic.name)
         {
+            // A rejected reset must not subscribe the group.
+            queue.map_or(Ok(()), |queue| open.consumer.check_reset(&known, queue, to))?;
             unfenced_consumers = unfenced(open, &found, &known);
             let members = open.view.members(&found);
             if members.is_empty() || members.iter().any(|member| !member.registration.broadcasting) {

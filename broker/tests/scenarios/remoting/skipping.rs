@@ -353,3 +353,29 @@ async fn a_position_in_a_deleted_topic_skips_nothing_in_its_successor() {
     assert_eq!(outcome(client, lite_pull(9, 32)).await, (response::PULL_OFFSET_MOVED, 0));
     stop(brokers).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejected_reset_does_not_subscribe() {
+    let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let config = &mut support::two_groups(dir.path());
+    let brokers = start_small(config).await;
+    create_copy(config, "broker-a").await;
+    assert_eq!(support::Client::for_node(config).receive(receive("g", "t", 50)).await.1, []);
+    // The group remains, without a subscription.
+    delete_copy(config, "broker-a").await;
+    create_copy(config, "broker-a").await;
+    for (queue, offset, is_valid) in [(1, 0, false), (0, 1, false), (0, 0, true)] {
+        let request = ResetOffsetRequest {
+            group: "broker-a".into(),
+            topic: "t".into(),
+            subscription_group: "g".into(),
+            queue: Some(queue),
+            to: Some(To::Offset(offset)),
+            ..Default::default()
+        };
+        let response = admin(config).reset_offset(request).await.expect("a response").into_inner();
+        assert_eq!(response.result.is_some_and(|result| result.code == OK), is_valid);
+        assert_eq!(balance(config, "broker-a", "g").await.is_some(), is_valid, "queue {queue} to {offset}");
+    }
+    stop(brokers).await;
+}

@@ -148,6 +148,7 @@ final class SkipCases {
         DefaultLitePullConsumer consumer = lite(c, group, topic);
         consumer.subscribe(witness.getTopic(), "*");
         poll(consumer, send(c, queue, "old", 5, 0));
+        awaitOffset(c, consumer, topic, 5);
         consumer.pause(List.of(queue));
         // A pull that was already waiting may still fetch some of these.
         send(c, queue, "backlog", 30, 0);
