@@ -107,7 +107,13 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     match cli.command {
         Some(Command::Dump(Dump { arguments, bodies })) => arguments.run("mqbroker", &Messages { bodies }),
-        Some(Command::AcceptDataLoss(arguments)) => arguments.run("mqbroker"),
+        Some(Command::AcceptDataLoss(arguments)) => {
+            let code = arguments.run("mqbroker");
+            if code == ExitCode::SUCCESS {
+                recovery::warn_of_client_offsets("the store time of the last entry that is left");
+            }
+            code
+        }
         Some(Command::ForceRecover(ForceRecover { config, group, yes })) => {
             startup::run_offline("mqbroker force-recover", || {
                 recovery::force_recover(&load(config)?, &group, yes)

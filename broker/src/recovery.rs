@@ -30,7 +30,8 @@ pub fn force_recover(config: &Config, names: &[String], confirmed: bool) -> Resu
 }
 
 /// Prints what to do about the consumers that the broker cannot fence. `time` describes where the recovered data ends.
-pub(crate) fn warn_of_client_offsets(time: &str) {
+#[doc(hidden)]
+pub fn warn_of_client_offsets(time: &str) {
     eprintln!(
         "warning: new messages reuse the queue offsets of lost ones, so a consumer that stores its own offsets can skip them.\n\
          - Broadcasting push consumers: while they run, use `mqadmin resetOffsetByTime -g GROUP -t TOPIC -s TIME`.\n\

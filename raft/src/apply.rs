@@ -38,7 +38,8 @@ pub struct CommittedFrame {
 /// Maps a command's kind and version to the feature level that introduced it; `None` for an unknown command.
 pub type RequiredLevel = fn(u8, u16) -> Option<u32>;
 
-/// Returns the commands of the entry that marks a restore or forced recovery, given its index and a random number.
+/// Returns the commands of the entry that marks a restore, forced recovery or accepted data loss, given its index
+/// and a random number.
 pub(crate) type RecoveryMarker = fn(LogIndex, u64) -> Vec<EncodedItem>;
 
 /// The result of each item of a frame, in order. Only the proposer receives them; other replicas drop them.

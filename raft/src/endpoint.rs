@@ -19,6 +19,7 @@ use crate::capacity::{CapacityCheck, CapacityExceeded};
 use crate::clock::GroupClock;
 use crate::config::{GroupConfig, NodeId};
 use crate::context::Owner;
+use crate::election::accepted_loss::AcceptedLoss;
 use crate::election::vote_guard::VoteGuard;
 use crate::log::corruption::Corruption;
 use crate::network::convert;
@@ -46,6 +47,7 @@ pub(crate) struct Endpoint {
     pub presence: Arc<Presence>,
     pub corruption: Arc<Corruption>,
     pub vote_guard: VoteGuard,
+    pub accepted_loss: AcceptedLoss,
     /// Members that reported that they must not lead, and witnesses that are low on space.
     pub ineligible: Mutex<BTreeSet<NodeId>>,
     pub append_stall: Duration,
@@ -93,6 +95,7 @@ impl Endpoint {
             presence: Arc::default(),
             corruption: Arc::default(),
             vote_guard: VoteGuard::default(),
+            accepted_loss: AcceptedLoss::default(),
             ineligible: Mutex::default(),
             append_stall: config.timers.append_stall(),
             append_window: config.limits.append_window,

@@ -175,17 +175,7 @@ impl Proposer {
             }
             waiters.push(Waiter { items: items.len(), response, admitted });
         }
-        let body = builder.finish();
-        let (store_time, lease_time) = self.clock.next_frame(term);
-        let proposal = Proposal {
-            kind: FrameKind::Items,
-            flags: 0,
-            count: body.count,
-            store_time,
-            lease_time,
-            body: body.body,
-            body_crc: body.crc,
-        };
+        let proposal = items_proposal(builder, &self.clock, term);
         let bytes = proposal.body.len() as u64;
         in_flight.frames.fetch_add(1, Ordering::AcqRel);
         in_flight.bytes.fetch_add(bytes, Ordering::AcqRel);
@@ -198,6 +188,21 @@ impl Proposer {
         });
         // If Raft has stopped, it drops the responder, which reports an unknown outcome.
         self.raft.write(proposal).with_leader(term.0).responder(responder).await.ok();
+    }
+}
+
+/// Returns the next frame of the leader of `term`.
+pub(crate) fn items_proposal(items: BodyBuilder, clock: &GroupClock, term: Term) -> Proposal {
+    let body = items.finish();
+    let (store_time, lease_time) = clock.next_frame(term);
+    Proposal {
+        kind: FrameKind::Items,
+        flags: 0,
+        count: body.count,
+        store_time,
+        lease_time,
+        body: body.body,
+        body_crc: body.crc,
     }
 }
 

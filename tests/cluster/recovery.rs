@@ -1,5 +1,8 @@
 //! Forced recovery from one member, and rebuilding the name servers from the brokers.
 
+use std::fs;
+use std::io::Write as _;
+
 use assert_cmd::Command;
 use mq_client::{Client, Tls};
 use mq_tests::{
@@ -16,6 +19,33 @@ pub(crate) fn server(cluster: &Cluster, node: &str, args: &str) -> Command {
     let mut command = command(bin_dir().join(program), args);
     command.arg("-c").arg(cluster.path(node, "config.toml"));
     command
+}
+
+/// Lets `corrupt` change the log segment of a stopped broker that contains `text`, from that text on.
+pub(crate) fn corrupt_log(cluster: &Cluster, node: &str, text: &str, corrupt: impl FnOnce(&mut [u8])) {
+    let mut files = fs::read_dir(cluster.path(node, "data/broker-a/commitlog")).expect("a log");
+    let found = files.find_map(|file| {
+        let path = file.expect("a file").path();
+        let bytes = fs::read(&path).expect("a segment");
+        Some((bytes.windows(text.len()).position(|window| window == text.as_bytes())?, bytes, path))
+    });
+    let (at, mut bytes, path) = found.expect("the text is in the log");
+    corrupt(&mut bytes[at..]);
+    fs::File::options()
+        .write(true)
+        .open(path)
+        .and_then(|mut file| file.write_all(&bytes))
+        .expect("failed to write");
+    // Startup does not check entries that a checkpoint covers.
+    fs::remove_dir_all(cluster.path(node, "data/broker-a/state")).expect("failed to remove the checkpoints");
+}
+
+/// Discards the log of a stopped broker from the entry that contains `text`. Returns the command's standard error.
+pub(crate) fn discard_log(cluster: &Cluster, node: &str, text: &str) -> String {
+    corrupt_log(cluster, node, text, |bytes| bytes[0] ^= 1);
+    let mut discard = command(bin_dir().join("mqbroker"), "accept-data-loss --yes --data");
+    let done = discard.arg(cluster.path(node, "data")).assert().success();
+    String::from_utf8_lossy(&done.get_output().stderr).into_owned()
 }
 
 fn join(cluster: &Cluster, node: &str) -> Command {

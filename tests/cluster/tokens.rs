@@ -1,4 +1,4 @@
-//! A token from before a restore or forced recovery names its own message or none.
+//! A token from before a restore, forced recovery or accepted data loss names its own message or none.
 
 mod issued;
 
@@ -10,7 +10,7 @@ use mq_tests::{Cluster, ClusterBuilder, CommandExt, bin_dir, bin_dir_from, block
 use self::issued::{Broker, HALF, Tokens, commit, send, send_back};
 use crate::array;
 use crate::backup::registered;
-use crate::recovery::{rejoin, server};
+use crate::recovery::{corrupt_log, discard_log, rejoin, server};
 
 const BROKERS: [&str; 3] = ["b1", "b2", "b3"];
 
@@ -134,6 +134,50 @@ fn a_forced_recovery_reuses_no_token_on_any_member() {
             consumer.call(request).await.expect_err("no response").kind(),
             std::io::ErrorKind::TimedOut
         );
+    });
+}
+
+/// Loses the entries that only `b1` and `b2` had. `accept` ends the log of `b2` before a message body and starts it.
+/// `b3` has the longer log, so it becomes the leader and knows of the loss only from a vote.
+fn check_accepted_loss(accept: impl FnOnce(&Cluster, &str)) {
+    let cluster = start(Cluster::builder().set("log.segment_size", "16777216"));
+    let broker = Broker::new(&cluster, "b2");
+    lead(&cluster, "b2");
+    let body = "the first entry that b2 loses";
+    cluster.admin("send --topic plain").write_stdin(body).run();
+    let kept = Tokens::issue(&broker, 3);
+    cluster.verify_replicas();
+    cluster.kill(&["b3"]);
+    let lost = Tokens::issue(&broker, 10);
+    cluster.kill(&["b1", "b2"]);
+    accept(&cluster, body);
+    cluster.start_node("b3", None);
+    wait_until("the group serves", || cluster.admin("topic list").try_json().is_some());
+    let new = Tokens::issue(&Broker::new(&cluster, "b3"), 10);
+    lead(&cluster, "b2");
+    lost.assert_not_found(&broker);
+    kept.assert_valid(&broker);
+    new.assert_valid(&broker);
+    let epochs = [new, Tokens::issue(&broker, 1)].map(|tokens| tokens.first_offset() >> 52);
+    assert_eq!(epochs[0], epochs[1], "a later leader starts no further epoch");
+}
+
+#[test]
+fn a_discarded_log_reuses_no_token() {
+    check_accepted_loss(|cluster, body| {
+        discard_log(cluster, "b2", body);
+        cluster.start_node("b2", None);
+    });
+}
+
+#[test]
+fn an_accepted_lost_tail_reuses_no_token() {
+    check_accepted_loss(|cluster, body| {
+        corrupt_log(cluster, "b2", body, |tail| tail.fill(0));
+        cluster.start_node("b2", None);
+        wait_until("the loss is accepted", || {
+            cluster.admin("acceptDataLoss --brokerName broker-a --member b2").ok().is_ok()
+        });
     });
 }
 

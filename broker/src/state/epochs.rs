@@ -1,7 +1,8 @@
 //! Recovery epochs, which keep the log indexes and physical offsets that clients see unique.
 //!
-//! A restore or forced recovery reuses the indexes and offsets of the lost entries. It therefore starts an epoch, and clients
-//! see *public* numbers: the real ones plus the shift of their epoch. The log and the state hold only real numbers.
+//! A restore, forced recovery or accepted data loss reuses the indexes and offsets of the lost entries. It therefore starts an
+//! epoch, and clients see *public* numbers: the real ones plus the shift of their epoch. The log and the state hold only
+//! real numbers.
 //!
 //! ```text
 //! shift   bits 52 to 62: number of the epoch | bits 44 to 50 and 0 to 41: random        0 before the first recovery
@@ -79,7 +80,7 @@ impl StateView {
         self.shared().records.epochs.clone()
     }
 
-    /// Returns the epoch of the last restore or forced recovery.
+    /// Returns the epoch of the last recovery.
     pub(crate) fn recovery(&self) -> Option<Epoch> {
         self.epochs().0.load()[1..].last().copied()
     }

@@ -8,6 +8,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
+use super::accepted_loss::LossMarker;
 use crate::clock::GroupClock;
 use crate::config::NodeId;
 use crate::endpoint::Endpoint;
@@ -24,12 +25,14 @@ pub(crate) async fn follow(
     clock: GroupClock,
     endpoint: std::sync::Arc<Endpoint>,
     leadership: watch::Sender<Leadership>,
+    marker: LossMarker,
 ) {
     let mut server = raft.server_metrics();
     let mut data = raft.data_metrics();
     let (mut saved, mut voter_count) = (None, 0);
+    let mut served_term = None;
     loop {
-        let now = current(&raft, me);
+        let mut now = current(&raft, me);
         let voters = voters(&raft);
         if std::mem::replace(&mut voter_count, voters.len()) != 2 && voters.len() == 2 {
             let group = &endpoint.local.group;
@@ -37,6 +40,10 @@ pub(crate) async fn follow(
         }
         clock.set_voters(voters, me);
         clock.set_leading(now.me);
+        if now.ready && served_term != Some(now.term) {
+            now.ready = marker.ensure(&raft, &endpoint, now.term).await;
+            served_term = now.ready.then_some(now.term);
+        }
         let settled = !now.me || now.ready;
         if *leadership.borrow() != now {
             log_change(&endpoint.local.group, &now);
@@ -46,7 +53,7 @@ pub(crate) async fn follow(
         let changed = if settled {
             server.changed().await
         } else {
-            // Wait for the first entry of this term to be applied.
+            // Wait for the first entry of this term, or the marker, to be applied.
             tokio::select! {
                 changed = server.changed() => changed,
                 changed = data.changed() => changed,

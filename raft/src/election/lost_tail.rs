@@ -94,5 +94,11 @@ pub(crate) async fn accept_data_loss(cx: &Context) -> Result<(), MemberError> {
         }));
     };
     tracing::warn!(group = %cx.config.group, "an operator accepted data loss; no longer waiting for {reason}");
+    let files = cx.files.clone();
+    let saved = tokio::task::spawn_blocking(move || files.save_accepted_loss())
+        .await
+        .map_err(|_| MemberError::Stopped)?;
+    let term = saved.inspect_err(|error| cx.fatal.raise_store(error)).map_err(|_| MemberError::Stopped)?;
+    cx.endpoint.accepted_loss.observe(Some(term));
     lift(cx).await.map_err(|_| MemberError::Stopped)
 }

@@ -14,6 +14,7 @@ use crate::apply::{Apply, ApplyDeps};
 use crate::bootstrap::{Start, form};
 use crate::config::{GroupConfig, LATER_IDS, NodeId};
 use crate::context::Running;
+use crate::election::accepted_loss::LossMarker;
 use crate::election::{fast_failover, leadership, lost_tail};
 use crate::error::{ApplyError, IdentityMismatch, StartError};
 use crate::log::storage::LogStorage;
@@ -77,7 +78,7 @@ pub(crate) async fn form_and_start(inner: Arc<Inner>) {
 
 /// Opens the log and the state, and returns when Raft is running.
 pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), StartError> {
-    let Opened { log, storage, apply, machine } = open_repaired(inner).await?;
+    let Opened { log, storage, apply, machine, marker } = open_repaired(inner).await?;
     let me = inner.cx.endpoint.local.me();
     inner.cx.endpoint.vote_guard.load(inner.cx.files.meta().and_then(|meta| meta.lost_tail));
     let config = Config {
@@ -121,7 +122,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         max_delay: inner.cx.config.timers.heartbeat,
     };
     inner.spawn_running(proposer.run(receiver));
-    spawn_tasks(inner, &raft, &log, me, checkpoints);
+    spawn_tasks(inner, &raft, &log, me, checkpoints, marker);
     let required_level = apply.required_level;
     inner.cx.set_running(Running {
         raft,
@@ -142,9 +143,17 @@ fn spawn_tasks(
     log: &CommitLog,
     me: NodeId,
     checkpoints: Option<Arc<StateStore>>,
+    marker: LossMarker,
 ) {
     let (clock, endpoint) = (inner.clock.clone(), inner.cx.endpoint.clone());
-    inner.spawn_running(leadership::follow(raft.clone(), me, clock, endpoint, inner.cx.leadership.clone()));
+    inner.spawn_running(leadership::follow(
+        raft.clone(),
+        me,
+        clock,
+        endpoint,
+        inner.cx.leadership.clone(),
+        marker,
+    ));
     if let Some(checkpoints) = checkpoints {
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         inner.clone().spawn_running(async move {
@@ -227,6 +236,7 @@ struct Opened {
     storage: LogStorage,
     apply: ApplyThread,
     machine: StateMachine,
+    marker: LossMarker,
 }
 
 fn open(inner: &Inner) -> Result<Opened, StartError> {
@@ -263,6 +273,9 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         true => Box::new(WitnessState::open(deps, inner.cx.endpoint.replicated.clone())?),
         false => (inner.make_apply)(deps)?,
     };
+    inner.cx.endpoint.accepted_loss.observe(files.load_accepted_loss()?);
+    let timeout = inner.cx.config.timers.election_max;
+    let marker = LossMarker { log: log.clone(), commands: state.recovery_marker(), timeout };
     let group = &inner.cx.config.group;
     let level = AppliedLevel::load(&*state, limits.max_feature_level)?;
     let (apply, machine) = ApplyThread::start(group, state, level, log.watermark(), inner.cx.fatal.clone())
@@ -276,7 +289,7 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         limits,
     );
     storage.restore_clock()?;
-    Ok(Opened { log, storage, apply, machine })
+    Ok(Opened { log, storage, apply, machine, marker })
 }
 
 /// Checks that the log is empty if the member has not joined.

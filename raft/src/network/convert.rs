@@ -210,12 +210,21 @@ pub(crate) fn vote_response_to_wire(
         last: opt_to_wire(last_log_id.as_ref()),
         lease_time,
         lost_synced: None,
+        accepted_loss_term: None,
     }
 }
 
 /// Converts the response. The caller handles its header and lease time.
 pub(crate) fn vote_response_from_wire(response: wire::VoteResponse) -> Result<VoteResponse, Malformed> {
-    let wire::VoteResponse { header: _, vote, granted, last, lease_time: _, lost_synced: _ } = response;
+    let wire::VoteResponse {
+        header: _,
+        vote,
+        granted,
+        last,
+        lease_time: _,
+        lost_synced: _,
+        accepted_loss_term: _,
+    } = response;
     Ok(VoteResponse {
         vote: vote_from_wire(vote)?,
         vote_granted: granted,

@@ -208,6 +208,7 @@ impl MemberClient {
             }
         };
         let response = self.send_request(option.hard_ttl(), rpc, |response| response.header.as_ref()).await?;
+        self.endpoint.accepted_loss.observe(response.accepted_loss_term);
         let lease = response.lease_time;
         let response = convert::vote_response_from_wire(response).map_err(network_error)?;
         self.endpoint.clock.observe_voter(lease, response.last_log_id.as_ref().map(entry_id));

@@ -121,6 +121,7 @@ impl Handlers {
         let (header, lease) = (endpoint.local.header(from), endpoint.clock.lease_now());
         Ok(Response::new(wire::VoteResponse {
             lost_synced,
+            accepted_loss_term: endpoint.accepted_loss.term(),
             ..convert::vote_response_to_wire(&response, header, lease)
         }))
     }

@@ -1,5 +1,5 @@
-//! `raft/vote` and `raft/meta`, each stored in two [`slot`]s. They differ between replicas, so they are not
-//! in the log.
+//! `raft/vote`, `raft/meta` and `raft/accepted-loss`, each stored in two [`slot`]s. They differ between replicas, so
+//! they are not in the log.
 
 mod meta;
 mod slot;
@@ -17,6 +17,9 @@ use meta::{DecodeError, get_flag};
 use slot::TwoSlots;
 
 pub use meta::{CorruptRange, GroupMeta, Intent, LostTail};
+
+/// Holds a term as a little-endian `u64`. The file exists only after an operator has accepted data loss.
+const ACCEPTED_LOSS: &str = "raft/accepted-loss";
 
 /// A Raft vote: whom this member voted for in which term.
 ///
@@ -195,6 +198,24 @@ impl GroupFiles {
     #[must_use]
     pub fn vote(&self) -> Option<VoteRecord> {
         *self.vote.value.read()
+    }
+
+    /// Durably records that an operator has accepted the loss of entries up to the current term, and returns that term.
+    #[doc(hidden)]
+    pub fn save_accepted_loss(&self) -> Result<u64> {
+        // Also serializes concurrent calls.
+        let _vote = self.vote.slots.lock();
+        let term = self.vote().map_or(0, |vote| vote.term);
+        TwoSlots::open(&*self.fs, &self.dir.join(ACCEPTED_LOSS))?.0.write(&term.to_le_bytes())?;
+        self.fs.sync_dir(&self.dir.join("raft"))?;
+        Ok(term)
+    }
+
+    /// Reads the term of the last [`Self::save_accepted_loss`].
+    #[doc(hidden)]
+    pub fn load_accepted_loss(&self) -> Result<Option<u64>> {
+        let path = self.dir.join(ACCEPTED_LOSS);
+        decoded(slot::peek(&*self.fs, &path)?, &path, |mut bytes| Ok(bytes.try_get_u64_le()?))
     }
 
     /// Durably saves the vote in both slots.

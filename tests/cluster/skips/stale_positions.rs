@@ -1,8 +1,7 @@
-//! Consumers that keep their position across a restore or forced recovery.
+//! Consumers that keep their position across a restore, forced recovery or accepted data loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use mq_client::{FilterExpression, PullConsumer, PullError};
@@ -16,7 +15,7 @@ use super::model::{Balance, Entry, Fate, Message, Queue, QueueId};
 use super::node::{Node, TOPIC, number};
 use super::reports::{assert_explained, assert_figures};
 use crate::backup::fixture::unpack;
-use crate::recovery::server;
+use crate::recovery::{discard_log, server};
 
 const QUEUE: QueueId = ("broker-a", 0);
 /// The numbers of the messages at offsets 0 to 9, at 10 to 19 before the recovery, and at 10 to 24 after it.
@@ -74,7 +73,7 @@ fn read_and_commit(runtime: &Runtime, consumer: &mut PullConsumer, last: u64) ->
 }
 
 /// Runs a consumer of each kind through a recovery, which returns its standard error.
-fn check_recovery(node: &Node, save: impl FnOnce() -> PathBuf, recover: impl FnOnce(PathBuf) -> String) {
+fn check_recovery<T>(node: &Node, save: impl FnOnce() -> T, recover: impl FnOnce(T) -> String) {
     let runtime = Runtime::new().expect("a runtime");
     let mut rust = runtime.block_on(async {
         let client = node.cluster.client().build().expect("valid");
@@ -141,6 +140,18 @@ fn running_consumers_get_all_new_messages_after_a_forced_recovery() {
         node.start();
         String::from_utf8_lossy(&recovered.get_output().stderr).into_owned()
     });
+}
+
+#[test]
+fn running_consumers_get_all_new_messages_after_an_accepted_data_loss() {
+    let node = start();
+    let discard = |()| {
+        node.cluster.kill(&["b1"]);
+        let warning = discard_log(&node.cluster, "b1", &format!("{:<32}", LOST.start()));
+        node.start();
+        warning
+    };
+    check_recovery(&node, || (), discard);
 }
 
 #[test]

@@ -171,6 +171,12 @@ pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliR
             eprintln!(
                 "warning: copy the data directory of an absent member before starting it; it discards the lost entries when it rejoins"
             );
+            if matches!(group, MemberGroup::Broker(_)) {
+                crate::output::warning(
+                    "new messages reuse the queue offsets of lost ones. Broadcasting consumers, and others that store their own \
+                     offsets, can skip them: rewind those to before the loss with `mqadmin resetOffsetByTime` or a seek",
+                );
+            }
             report(options, id, "now votes with its truncated log", "votes with its truncated log")
         }
         MemberCommand::Replace(replace) => self::replace(options, &admin, replace).await,
