@@ -110,7 +110,7 @@ fn main() -> ExitCode {
         Some(Command::AcceptDataLoss(arguments)) => {
             let code = arguments.run("mqbroker");
             if code == ExitCode::SUCCESS {
-                recovery::warn_of_client_offsets("the store time of the last entry that is left");
+                recovery::warn_of_client_offsets("the last store_time that `mqbroker dump` now prints");
             }
             code
         }

@@ -19,7 +19,7 @@ use crate::capacity::{CapacityCheck, CapacityExceeded};
 use crate::clock::GroupClock;
 use crate::config::{GroupConfig, NodeId};
 use crate::context::Owner;
-use crate::election::accepted_loss::AcceptedLoss;
+use crate::election::accepted_loss::{self, AcceptedLoss};
 use crate::election::vote_guard::VoteGuard;
 use crate::log::corruption::Corruption;
 use crate::network::convert;
@@ -273,8 +273,9 @@ pub(crate) async fn probe_vote(
     let request = VoteRequest::new(Vote::new(0, endpoint.local.me()), None);
     let request = convert::vote_request_to_wire(&request, endpoint.local.header(member));
     let mut control = endpoint.peers.get(address).ok()?.control();
-    endpoint
-        .request(member, timeout, control.request_pre_vote(request), |response| response.header.as_ref())
-        .await
-        .ok()
+    let rpc = control.request_pre_vote(request);
+    let response = endpoint.request(member, timeout, rpc, |response| response.header.as_ref()).await.ok()?;
+    // One member's override can end the vote restriction of another.
+    accepted_loss::record(endpoint, response.accepted_loss_term).await.ok()?;
+    Some(response)
 }

@@ -94,7 +94,7 @@ impl Rollback {
         if let Some(last) = &last {
             copy_prefix(&**fs, last, offset, &shortened)?;
         }
-        files.save_accepted_loss()?;
+        files.save_accepted_loss(files.vote().map_or(0, |vote| vote.term))?;
         checkpoint::discard(&**fs, &files.dir().join("state"), &checkpoints)?;
         // Before the truncation: a later repair of these ranges would overwrite new entries.
         files.update_meta(|meta| meta.damage.retain(|range| range.end() <= offset))?;

@@ -1,13 +1,13 @@
 //! Marks the log after an operator has accepted data loss, because new entries reuse the indexes and offsets of lost ones.
 //!
-//! The member that was overridden reports its term at that time with every vote. A leader that lacks committed entries
-//! needs the vote of such a member, so it always learns of the loss. Unless a leader of a later term has already written
-//! commands, it commits the state's recovery marker before it serves.
+//! The overridden member stores its term. Vote requests and responses carry that term, and each member stores it before it
+//! acts on them, so it reaches the first leader that lacks committed entries, and its successors. Unless a leader of a later
+//! term has already written commands, a new leader commits the state's recovery marker before it serves.
 
 use std::time::Duration;
 
 use mq_runtime::random;
-use mq_store::{BodyBuilder, CommitLog, LogIndex, Term};
+use mq_store::{BodyBuilder, CommitLog, LogIndex, StoreError, Term};
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -17,12 +17,12 @@ use crate::endpoint::Endpoint;
 use crate::proposer::items_proposal;
 use crate::types::{FrameResponder, Raft};
 
-/// The latest term in which this member or one of its voters was overridden.
+/// The latest term of an accepted loss that this member has stored.
 #[derive(Debug, Default)]
 pub(crate) struct AcceptedLoss(Mutex<Option<u64>>);
 
 impl AcceptedLoss {
-    pub(crate) fn observe(&self, term: Option<u64>) {
+    pub(crate) fn raise_to(&self, term: Option<u64>) {
         let mut latest = self.0.lock();
         *latest = term.max(*latest);
     }
@@ -30,6 +30,19 @@ impl AcceptedLoss {
     pub(crate) fn term(&self) -> Option<u64> {
         *self.0.lock()
     }
+}
+
+/// Stores the term of an accepted loss, unless it is known. A failed write stops the group.
+pub(crate) async fn record(endpoint: &Endpoint, term: Option<u64>) -> Result<(), StoreError> {
+    let Some(term) = term.filter(|_| term > endpoint.accepted_loss.term()) else { return Ok(()) };
+    let owner = endpoint.owner().filter(|owner| !owner.context().stopped()).ok_or(StoreError::Stopped)?;
+    let saved = tokio::task::spawn_blocking(move || {
+        let cx = owner.context();
+        cx.files.save_accepted_loss(term).inspect_err(|error| cx.fatal.raise_store(error))?;
+        cx.endpoint.accepted_loss.raise_to(Some(term));
+        Ok(())
+    });
+    saved.await.unwrap_or(Err(StoreError::Stopped))
 }
 
 /// Writes the recovery marker for a new leader.

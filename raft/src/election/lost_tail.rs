@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mq_store::{CommitLog, EntryId, StoreError};
 
+use super::accepted_loss;
 use super::vote_guard::{Report, decide};
 use crate::context::Context;
 use crate::endpoint::probe_vote;
@@ -57,7 +58,7 @@ pub(crate) async fn resolve(cx: &Context, raft: Raft, log: CommitLog) {
         guard.update(decide(&poll_voters(cx, &raft, &log).await, term));
         if guard.is_active() && guard.allows(log.watermark().flushed()) {
             if lift(cx).await.is_ok() {
-                tracing::info!(%group, "the log is complete again; this member votes normally");
+                tracing::info!(%group, "the log has every entry that can be recovered; this member votes normally");
             }
             return;
         }
@@ -94,11 +95,7 @@ pub(crate) async fn accept_data_loss(cx: &Context) -> Result<(), MemberError> {
         }));
     };
     tracing::warn!(group = %cx.config.group, "an operator accepted data loss; no longer waiting for {reason}");
-    let files = cx.files.clone();
-    let saved = tokio::task::spawn_blocking(move || files.save_accepted_loss())
-        .await
-        .map_err(|_| MemberError::Stopped)?;
-    let term = saved.inspect_err(|error| cx.fatal.raise_store(error)).map_err(|_| MemberError::Stopped)?;
-    cx.endpoint.accepted_loss.observe(Some(term));
+    let term = cx.files.vote().map_or(0, |vote| vote.term);
+    accepted_loss::record(&cx.endpoint, Some(term)).await.map_err(|_| MemberError::Stopped)?;
     lift(cx).await.map_err(|_| MemberError::Stopped)
 }

@@ -273,7 +273,7 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         true => Box::new(WitnessState::open(deps, inner.cx.endpoint.replicated.clone())?),
         false => (inner.make_apply)(deps)?,
     };
-    inner.cx.endpoint.accepted_loss.observe(files.load_accepted_loss()?);
+    inner.cx.endpoint.accepted_loss.raise_to(files.load_accepted_loss()?);
     let timeout = inner.cx.config.timers.election_max;
     let marker = LossMarker { log: log.clone(), commands: state.recovery_marker(), timeout };
     let group = &inner.cx.config.group;

@@ -188,11 +188,12 @@ pub(crate) fn vote_request_to_wire(request: &VoteRequest, header: wire::RaftHead
         vote: Some(vote_to_wire(vote)),
         last: opt_to_wire(last_log_id.as_ref()),
         leadership_transfer: *leadership_transfer,
+        accepted_loss_term: None,
     }
 }
 
 pub(crate) fn vote_request_from_wire(request: wire::VoteRequest) -> Result<VoteRequest, Malformed> {
-    let wire::VoteRequest { header: _, vote, last, leadership_transfer } = request;
+    let wire::VoteRequest { header: _, vote, last, leadership_transfer, accepted_loss_term: _ } = request;
     let vote = vote_from_wire(vote)?;
     Ok(VoteRequest { vote, last_log_id: opt_from_wire(last.as_ref()), leadership_transfer })
 }

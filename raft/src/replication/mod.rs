@@ -27,6 +27,7 @@ use self::commit_pacing::pace_commits;
 use self::in_flight::InFlight;
 use self::revocable::revocable;
 use crate::config::{NodeId, Role};
+use crate::election::accepted_loss;
 use crate::endpoint::Endpoint;
 use crate::error::Malformed;
 use crate::network::convert;
@@ -199,7 +200,10 @@ impl MemberClient {
         pre_vote: bool,
     ) -> RpcResult<VoteResponse> {
         let mut control = self.peer()?.control();
-        let request = convert::vote_request_to_wire(request, self.header());
+        let request = wire::VoteRequest {
+            accepted_loss_term: self.endpoint.accepted_loss.term(),
+            ..convert::vote_request_to_wire(request, self.header())
+        };
         let rpc = async {
             if pre_vote {
                 control.request_pre_vote(request).await
@@ -208,7 +212,7 @@ impl MemberClient {
             }
         };
         let response = self.send_request(option.hard_ttl(), rpc, |response| response.header.as_ref()).await?;
-        self.endpoint.accepted_loss.observe(response.accepted_loss_term);
+        accepted_loss::record(&self.endpoint, response.accepted_loss_term).await.map_err(network_error)?;
         let lease = response.lease_time;
         let response = convert::vote_response_from_wire(response).map_err(network_error)?;
         self.endpoint.clock.observe_voter(lease, response.last_log_id.as_ref().map(entry_id));

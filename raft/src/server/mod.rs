@@ -24,6 +24,7 @@ use self::transport::Groups;
 use crate::clock::LeaderTimes;
 use crate::config::NodeId;
 use crate::context::Owner;
+use crate::election::accepted_loss;
 use crate::election::fast_failover;
 use crate::endpoint::Endpoint;
 use crate::error::{Malformed, ReadError};
@@ -106,6 +107,7 @@ impl Handlers {
     async fn vote(&self, request: wire::VoteRequest, pre_vote: bool) -> RpcResult<wire::VoteResponse> {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
+        accepted_loss::record(&endpoint, request.accepted_loss_term).await.map_err(stopped)?;
         let mut request = convert::vote_request_from_wire(request).map_err(malformed)?;
         if seeded::has(Bug::WitnessVotesBlindly) && endpoint.is_witness {
             request.last_log_id = request.last_log_id.max(endpoint.last());

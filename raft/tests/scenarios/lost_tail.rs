@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Fatal, MemberError};
+use mq_store::GroupFiles;
 use mq_store::fs::replaced::copy_dir;
 use mq_store::rollback::Rollback;
 use tempfile::TempDir;
@@ -288,6 +289,34 @@ async fn accepting_data_loss_elects_without_the_intact_copy() {
     start(&mut cluster, &[b, c]).await;
     cluster.group(b).accept_data_loss().await.expect("accepted");
     assert_recovers(cluster, false).await;
+}
+
+fn knows_of_accepted_loss(cluster: &Cluster, stopped: u64) -> bool {
+    let files =
+        GroupFiles::open(std::sync::Arc::new(mq_store::OsFileSystem), &cluster.member(stopped).config.dir);
+    files.and_then(|files| files.load_accepted_loss()).expect("readable").is_some()
+}
+
+/// Otherwise they could elect a leader that starts no recovery epoch.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_accepted_loss_is_stored_by_the_members_that_it_releases_and_their_voters() {
+    let (_dir, mut cluster, [a, b, c]) = started(3, Options::default()).await;
+    cluster.kill(c).await;
+    let frame = send(&cluster, a).await;
+    kill(&mut cluster, &[b, a]).await;
+    inject(&cluster, a, &frame, Fault::BodyByte);
+    inject(&cluster, b, &frame, Fault::BodyByte);
+    start(&mut cluster, &[a, b, c]).await;
+    assert_waits(&cluster, b, "an operator").await;
+    cluster.cut(a, c);
+    cluster.group(a).accept_data_loss().await.expect("accepted");
+    until("B is released", 10, || cluster.group(b).status().waiting_for.is_empty()).await;
+    kill(&mut cluster, &[b, a, c]).await;
+    assert!(knows_of_accepted_loss(&cluster, b));
+    start(&mut cluster, &[b, c]).await;
+    cluster.leader().await;
+    kill(&mut cluster, &[b, c]).await;
+    assert!(knows_of_accepted_loss(&cluster, c));
 }
 
 /// A restored directory shows no sign of its loss. The member that still has the entries must keep them and

@@ -200,18 +200,17 @@ impl GroupFiles {
         *self.vote.value.read()
     }
 
-    /// Durably records that an operator has accepted the loss of entries up to the current term, and returns that term.
+    /// Durably records that an operator has accepted the loss of entries up to `term`. The recorded term never falls.
     #[doc(hidden)]
-    pub fn save_accepted_loss(&self) -> Result<u64> {
-        // Also serializes concurrent calls.
+    pub fn save_accepted_loss(&self, term: u64) -> Result<()> {
+        // Serializes concurrent calls.
         let _vote = self.vote.slots.lock();
-        let term = self.vote().map_or(0, |vote| vote.term);
+        let term = term.max(self.load_accepted_loss()?.unwrap_or(0));
         TwoSlots::open(&*self.fs, &self.dir.join(ACCEPTED_LOSS))?.0.write(&term.to_le_bytes())?;
-        self.fs.sync_dir(&self.dir.join("raft"))?;
-        Ok(term)
+        self.fs.sync_dir(&self.dir.join("raft"))
     }
 
-    /// Reads the term of the last [`Self::save_accepted_loss`].
+    /// Reads the term that [`Self::save_accepted_loss`] has recorded.
     #[doc(hidden)]
     pub fn load_accepted_loss(&self) -> Result<Option<u64>> {
         let path = self.dir.join(ACCEPTED_LOSS);

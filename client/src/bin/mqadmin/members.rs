@@ -168,15 +168,7 @@ pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliR
         MemberCommand::AcceptDataLoss(selector) => {
             let (group, id) = selector.resolve(&admin).await?;
             admin.accept_data_loss(&group, id).await?;
-            eprintln!(
-                "warning: copy the data directory of an absent member before starting it; it discards the lost entries when it rejoins"
-            );
-            if matches!(group, MemberGroup::Broker(_)) {
-                crate::output::warning(
-                    "new messages reuse the queue offsets of lost ones. Broadcasting consumers, and others that store their own \
-                     offsets, can skip them: rewind those to before the loss with `mqadmin resetOffsetByTime` or a seek",
-                );
-            }
+            warn_of_data_loss(&group);
             report(options, id, "now votes with its truncated log", "votes with its truncated log")
         }
         MemberCommand::Replace(replace) => self::replace(options, &admin, replace).await,
@@ -199,6 +191,18 @@ pub(crate) async fn run(options: &GlobalOptions, command: MemberCommand) -> CliR
             let leader = admin.transfer_leader(&group, target).await?;
             report(options, leader, "is the leader", "leads")
         }
+    }
+}
+
+fn warn_of_data_loss(group: &MemberGroup) {
+    eprintln!(
+        "warning: copy the data directory of an absent member before starting it; it discards the lost entries when it rejoins"
+    );
+    if matches!(group, MemberGroup::Broker(_)) {
+        crate::output::warning(
+            "new messages reuse the queue offsets of lost ones. Broadcasting consumers, and others that store their own \
+             offsets, can skip them: rewind those to before the loss with `mqadmin resetOffsetByTime` or a seek",
+        );
     }
 }
 
