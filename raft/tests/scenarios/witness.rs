@@ -262,6 +262,9 @@ async fn an_uncommitted_removal_of_the_slave_releases_nothing() {
     assert!(matches!(error, MemberError::Unknown(_)), "{error}");
     assert_eq!(log(&cluster, WITNESS).expect("runs").purged(), None);
     cluster.kill(master).await;
+    // The restart frees the witness's disk. Otherwise the slave could commit nothing as the leader.
+    cluster.kill(WITNESS).await;
+    cluster.start(WITNESS).await.expect("restarts");
     cluster.start(slave).await.expect("restarts");
     until("the slave has every item", 20, || cluster.member(slave).applied.count() == 100).await;
     cluster.stop().await;
