@@ -64,6 +64,11 @@ impl Queue {
         self.entries.iter().any(|entry| entry.fate == Fate::Owed)
     }
 
+    /// Returns whether the group is past a stored message at or after `offset`.
+    pub fn has_passed(&self, offset: usize) -> bool {
+        self.entries.iter().skip(offset.max(self.min)).any(|entry| !entry.fate.is_lag())
+    }
+
     /// Gives the lag below `offset` a final fate, and returns its size.
     fn pass(&mut self, offset: usize, fate: &Fate) -> usize {
         let mut count = 0;

@@ -396,13 +396,16 @@ impl<'a> Run<'a> {
         Some(())
     }
 
-    /// Restores the backup under the running consumers. They forget only the queues that have left the route.
+    /// Restores the backup under the running consumers. They forget the queues that have left the route, and those in which
+    /// they are behind the backup: the model has no fate for a replay, which `stale_positions` tests.
     fn restore(&mut self) -> Option<()> {
         let (dir, state) = self.backup.clone()?;
         self.node.restore(&dir);
-        let queues = &state.balances[0].queues;
-        for consumer in self.java.iter_mut().flatten() {
-            consumer.positions.retain(|id, _| queues.contains_key(id));
+        for (consumer, Balance { queues, .. }) in self.java.iter_mut().zip(&state.balances) {
+            let Some(consumer) = consumer else { continue };
+            consumer
+                .positions
+                .retain(|id, at| queues.get(id).is_some_and(|queue| !queue.has_passed(at.next)));
             if consumer.style == Style::LitePull {
                 let offsets = consumer
                     .positions

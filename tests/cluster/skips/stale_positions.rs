@@ -155,6 +155,28 @@ fn running_consumers_get_all_new_messages_after_an_accepted_data_loss() {
 }
 
 #[test]
+fn a_consumer_that_was_rewound_after_the_backup_continues_its_replay() {
+    let node = start();
+    send(&node, KEPT);
+    let mut consumers = [("push", Style::Push), ("lite", Style::LitePull)].map(|(group, style)| {
+        let mut consumer = JavaConsumer::new(&node, group, style, "*");
+        assert_reads(group, KEPT, || poll_java(&mut consumer));
+        (group, consumer)
+    });
+    let backup = node.back_up("backup");
+    for (group, consumer) in &mut consumers {
+        node.admin(&format!("resetOffsetByTime -g {group} -t {TOPIC} -s 0")).run();
+        assert_eq!(consumer.pull(QUEUE, 4).offsets, 0..4);
+    }
+    node.restore(&backup);
+    send(&node, 110..=114);
+    for (group, consumer) in &mut consumers {
+        assert_reads(group, 104..=114, || poll_java(consumer));
+    }
+    assert_figures(&node, &["push", "lite"].map(caught_up));
+}
+
+#[test]
 fn a_consumer_that_insists_on_its_position_skips_with_the_reason_restore() {
     let node = start();
     let (raw, mut lite) =
