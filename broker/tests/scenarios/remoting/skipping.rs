@@ -125,8 +125,13 @@ async fn an_empty_poll_protects_every_future_copy_from_cleaning_until_the_subscr
         topic: "t".into(),
         ..Default::default()
     };
-    let ended = SubscriptionAdminClient::new(channel(&config.api_listen)).end_subscription(end).await;
-    assert_eq!(ended.expect("a response").into_inner().lag, 20);
+    // The second request is like one that arrives after the end has spread from another broker group.
+    for changed in [true, false] {
+        let ended =
+            SubscriptionAdminClient::new(channel(&config.api_listen)).end_subscription(end.clone()).await;
+        let ended = ended.expect("a response").into_inner();
+        assert_eq!((ended.result.map(|result| result.changed), ended.lag), (Some(changed), 20));
+    }
     assert!(purge(config, "broker-b").await > 0);
     assert_eq!(balance(config, "broker-b", "abandoned").await, None);
     assert_ne!(client.receive(receive("abandoned", "t", 2_000)).await.1, []);

@@ -51,6 +51,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &Unsubscribe) -> Cli
         lag += response.lag;
         consumers.extend(response.consumers);
     }
+    let lag = if ended.is_empty() { 0 } else { lag };
     if options.json {
         printable::json(
             &json!({ "group": name, "topic": topic, "ended_in": ended, "lag": lag, "consumers": consumers }),

@@ -35,22 +35,32 @@ impl AdminService {
             }
             let group =
                 self.consumer_group_in(&open.view, &request.namespace, &request.consumer_group).await?;
-            let Some(state) = open.view.subscription(&group, &topic).filter(|state| !state.ended) else {
-                return Ok(EndSubscriptionResponse { result: Some(ok(false)), ..Default::default() });
-            };
             let mut consumers = self.consumers(&open.view, &group);
             consumers.retain(|consumer| consumer.kind != Kind::Broadcasting && consumer.may_consume(&topic));
-            let changed =
-                record(&broker, (&group, &topic), SubscriptionState { ended: true, ..state }, term, deadline)
-                    .await?;
+            // The end may already have arrived from another broker group. The caller still needs this one's lag.
+            let changed = match open.view.subscription(&group, &topic) {
+                Some(state) => {
+                    record(
+                        &broker,
+                        (&group, &topic),
+                        SubscriptionState { ended: true, ..state },
+                        term,
+                        deadline,
+                    )
+                    .await?
+                }
+                None => false,
+            };
             let lag = blocking(move || open.consumer.topic_lag(&group, &topic)).await?.lag;
-            tracing::info!(
-                group = broker.name,
-                consumer_group = request.consumer_group,
-                topic = request.topic,
-                lag,
-                "ended a subscription"
-            );
+            if changed {
+                tracing::info!(
+                    group = broker.name,
+                    consumer_group = request.consumer_group,
+                    topic = request.topic,
+                    lag,
+                    "ended a subscription"
+                );
+            }
             let consumers = consumers.into_iter().map(|consumer| consumer.id).collect();
             Ok(EndSubscriptionResponse { result: Some(ok(changed)), lag, consumers })
         };
