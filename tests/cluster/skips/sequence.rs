@@ -70,6 +70,8 @@ struct Run<'a> {
     java: [Option<JavaConsumer<'a>>; 4],
     /// Where the lite pull consumer was at each restore.
     old_positions: BTreeSet<(QueueId, usize)>,
+    /// The groups and queues that the running broker has served a pull for.
+    served: BTreeSet<(usize, QueueId)>,
     last_number: u64,
     reached: BTreeSet<&'static str>,
 }
@@ -124,6 +126,7 @@ impl<'a> Run<'a> {
             backup: None,
             java,
             old_positions: BTreeSet::new(),
+            served: BTreeSet::new(),
             last_number: 0,
             reached: BTreeSet::new(),
         };
@@ -224,6 +227,9 @@ impl<'a> Run<'a> {
         };
         // The commit timer can fire on either side of a pull.
         let before = self.rng.random_bool(0.5).then(|| commit(consumer)).flatten();
+        // After a reset or restore, a new leader ignores one-way commits until it has seen a pull.
+        let is_first = self.served.insert((group, id));
+        let before = before.filter(|offset| !is_first || consumer.stored_offset(id) == Some(*offset));
         let pulled = consumer.pull(id, batch);
         let after = (eager || self.rng.random_bool(0.7)).then(|| commit(consumer)).flatten();
         println!(
@@ -385,6 +391,7 @@ impl<'a> Run<'a> {
 
     fn restart(&mut self) -> Option<()> {
         self.node.cluster.kill(&["b1"]);
+        self.served.clear();
         self.node.start();
         Some(())
     }

@@ -177,6 +177,22 @@ fn a_consumer_that_was_rewound_after_the_backup_continues_its_replay() {
 }
 
 #[test]
+fn a_new_leader_accepts_the_first_commit_after_a_restore() {
+    let node = start();
+    let mut lite = JavaConsumer::new(&node, "lite", Style::LitePull, "*");
+    send(&node, KEPT);
+    assert_reads("lite", KEPT, || poll_java(&mut lite));
+    node.restore(&node.back_up("backup"));
+    send(&node, 210..=212);
+    lite.heartbeat(QUEUE.0);
+    assert_eq!(lite.pull(QUEUE, 32).offsets, 10..13);
+    node.cluster.kill(&["b1"]);
+    node.start();
+    assert!(poll_java(&mut lite).is_empty());
+    assert_eq!(lite.stored_offset(QUEUE), Some(13));
+}
+
+#[test]
 fn a_consumer_that_insists_on_its_position_skips_with_the_reason_restore() {
     let node = start();
     let (raw, mut lite) =

@@ -134,7 +134,9 @@ impl ConsumeService {
             return true;
         }
         let is_pulled = pulls.span.contains(&offset);
-        if !is_pulled && !is_push && cursor.moved == Some(Moved::ByRecovery) {
+        // Otherwise an earlier leader may have served the messages, and the consumer's next pull will show it.
+        let follows_unread = pulls.unread.iter().any(|range| range.contains(&offset.saturating_sub(1)));
+        if !is_pulled && follows_unread && !is_push && cursor.moved == Some(Moved::ByRecovery) {
             pulls.before_recovery = Some(offset);
         }
         is_pulled && pulls.before_recovery != Some(offset)
