@@ -13,6 +13,7 @@ mod pointers;
 mod relocation;
 mod replay;
 mod retention;
+mod schedule;
 mod topics;
 mod transactions;
 
