@@ -346,10 +346,16 @@ impl ScheduleView {
     /// Returns the entry of a message. Blocks on disk I/O.
     pub(crate) fn get(&self, at: ItemId) -> Result<Option<Entry>, StoreError> {
         let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
-        let time = state.get(self.families.by_id, &at.encode())?;
-        let Some(time) = time.and_then(|value| KeyReader(&value).u64()) else { return Ok(None) };
-        // Apply may remove or reschedule the entry between the two reads.
-        let value = state.get(self.families.by_time, &time_key(time, at))?;
-        Ok(value.map(|value| Entry { time, id: at, value }))
+        let mut missed = None;
+        // Apply may reschedule the entry between the two reads, so a miss counts only if the time is unchanged.
+        loop {
+            let time = state.get(self.families.by_id, &at.encode())?;
+            let time = time.and_then(|value| KeyReader(&value).u64());
+            let Some(time) = time.filter(|time| missed != Some(*time)) else { return Ok(None) };
+            if let Some(value) = state.get(self.families.by_time, &time_key(time, at))? {
+                return Ok(Some(Entry { time, id: at, value }));
+            }
+            missed = Some(time);
+        }
     }
 }
