@@ -7,6 +7,7 @@ mod broker_groups;
 #[cfg(feature = "cli")]
 mod cli;
 mod mock;
+mod name_digest;
 #[cfg(feature = "cli")]
 mod operator_input;
 mod producer_features;
