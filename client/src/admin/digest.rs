@@ -9,7 +9,7 @@ use mq_protocol::cluster::{DigestPart, MarkDigestRequest, ReadDigestRequest, Rea
 use mq_protocol::v2;
 use tokio::time::Instant;
 
-use super::request::{check, status_cause};
+use super::request::{check, retry_if_unavailable, status_cause};
 use super::{Admin, AdminError, WRITE_TIMEOUT};
 use crate::Cause;
 use crate::core::method;
@@ -192,19 +192,9 @@ impl Admin {
 
     /// Compares the replicas of the name server group.
     pub async fn name_digest(&self) -> Result<DigestReport, AdminError> {
-        let deadline = self.deadline()?;
-        let propose = |channel, mut request: tonic::Request<_>| async move {
-            request.set_timeout(WRITE_TIMEOUT);
-            RegistryClient::new(channel).mark_name_digest(request).await
-        };
-        let mark = loop {
-            match self.request_name_server(MarkDigestRequest::default(), propose).await {
-                Err(AdminError::Unavailable(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(POLL_INTERVAL).await
-                }
-                response => break response?,
-            }
-        };
+        // Not hedged: each request appends a mark, and a member keeps the digests of only a few.
+        let (request, propose) = (MarkDigestRequest::default(), method!(RegistryClient::mark_name_digest));
+        let mark = self.retry_name_servers(WRITE_TIMEOUT, request, propose, retry_if_unavailable).await?;
         let group =
             self.name_group().await?.ok_or_else(|| AdminError::Failed(status_cause(0, "no name server")))?;
         let request = ReadDigestRequest { group: String::new(), mark: mark.mark };
