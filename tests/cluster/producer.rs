@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 const GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 const QUEUES: usize = 4;
+const DELAY: Duration = Duration::from_secs(4);
 
 fn builder() -> ClusterBuilder {
     Cluster::builder().three_groups().set("balance_leaders", "false")
@@ -90,7 +91,7 @@ impl Failover<'_> {
             client(self.cluster).simple_consumer("readers").subscribe(topic, FilterExpression::all());
         let (consumer, mut messages) = (consumer.build().expect("valid settings"), Vec::new());
         while messages.len() < count {
-            messages.extend(consumer.receive(32, TIMEOUT, Duration::from_secs(1)).await.expect("received"));
+            messages.extend(consumer.receive(32, TIMEOUT, Duration::from_secs(20)).await.expect("received"));
         }
         messages
     }
@@ -133,6 +134,8 @@ fn every_kind_of_send_survives_a_leader_kill() {
     create_topics(&cluster, &[typed, normal].concat());
     let failover = &Failover { cluster: &cluster, unready: 8.into(), killed: watch::Sender::new(false) };
     let features = async {
+        // A recall must arrive within the delay, so it does not compete with the load of the other features.
+        send_and_recall(&cluster).await;
         tokio::join!(
             delay_and_recall(failover),
             transactions(failover),
@@ -147,8 +150,16 @@ fn every_kind_of_send_survives_a_leader_kill() {
     block_on(async { tokio::time::timeout(TIMEOUT, features).await }).expect("every feature finishes");
 }
 
+/// If a recall is lost, its message arrives before those of [`delay_and_recall`].
+async fn send_and_recall(cluster: &Cluster) {
+    let sender = producer(cluster);
+    for queue in last_queues(&sender, "delayed").await {
+        let receipt = sender.send_after(Message::new("delayed", "recalled").queue(&queue), DELAY).await;
+        sender.recall(&receipt.expect("stored").recall_handle).await.expect("recalled");
+    }
+}
+
 async fn delay_and_recall(failover: &Failover<'_>) {
-    const DELAY: Duration = Duration::from_secs(4);
     let (sender, started) = (producer(failover.cluster), Instant::now());
     let mut handles = Vec::new();
     for queue in last_queues(&sender, "delayed").await {
@@ -156,8 +167,6 @@ async fn delay_and_recall(failover: &Failover<'_>) {
             let receipt = sender.send_after(Message::new("delayed", body).queue(&queue), delay).await;
             receipt.expect("stored").recall_handle
         };
-        // Had the recall been lost, this message would come before the next one.
-        sender.recall(&send("recalled", DELAY).await).await.expect("recalled");
         handles.push((send("kept", DELAY).await, send("distant", 1_000 * DELAY).await.to_string()));
     }
     failover.kill().await;
@@ -194,7 +203,7 @@ async fn transactions(failover: &Failover<'_>) {
     let builder = client.producer().timeout(TIMEOUT).transactional(checker).topic("checked");
     let sender = builder.check_after(Duration::from_millis(100)).start().await.expect("started");
     // A later checker on the same client must not get the checks of the first.
-    let other = client.producer().transactional(|_| async { Resolution::Rollback });
+    let other = client.producer().timeout(TIMEOUT).transactional(|_| async { Resolution::Rollback });
     let _other = other.topic("traced").start().await.expect("started");
     let mut prepared = Vec::new();
     for queue in last_queues(&producer(failover.cluster), "checked").await {
@@ -218,7 +227,10 @@ async fn transactions(failover: &Failover<'_>) {
 
 async fn checks_after_a_producer_restart(failover: &Failover<'_>) {
     let start = async |resolution: Resolution| {
-        let builder = client(failover.cluster).producer().transactional(move |_| async move { resolution });
+        let builder = client(failover.cluster)
+            .producer()
+            .timeout(TIMEOUT)
+            .transactional(move |_| async move { resolution });
         builder.topic("orphaned").check_after(Duration::from_millis(100)).start().await.expect("started")
     };
     let first = start(Resolution::Unknown).await;
@@ -391,6 +403,7 @@ fn batch_for_a_former_write_queue_stays_together_and_queries_show_its_original_b
                 Ok(queues) => break queues,
                 Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
             }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         };
         // A route is refreshed only after it was used, so the batch is sent with the old one.
         cluster.admin("updateTopic -t orders -w 2").run();
@@ -451,7 +464,8 @@ fn slow_broker_group_is_avoided_until_its_leader_is_replaced() {
         while shares(&avoiding).await != [10; 3] {}
         slow.store(true, Ordering::Relaxed);
         while shares(&avoiding).await != [0, 15, 15] {}
-        let indifferent = client.producer().slow_threshold(None).build().expect("valid settings");
+        let indifferent =
+            client.producer().timeout(TIMEOUT).slow_threshold(None).build().expect("valid settings");
         while shares(&indifferent).await != [10; 3] {}
         cluster.kill(&["b1"]);
         while shares(&avoiding).await != [10; 3] {}

@@ -43,7 +43,7 @@ fn tenants_are_isolated_and_revocations_apply_at_once() {
 }
 
 fn admin(cluster: &Cluster) -> Admin {
-    cluster.client().build().expect("valid settings").admin()
+    cluster.client().build().expect("valid settings").admin().timeout(TIMEOUT)
 }
 
 /// Returns the leader and a follower of the group that the `memberList` options select.

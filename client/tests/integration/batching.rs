@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::mock::{MockCluster, Step, TOPIC};
 use mq_client::{Message, NotStored, SendError};
+use mq_timing::DEADLINE;
 
 fn message(body: impl Into<String>) -> Message {
     Message::new(TOPIC, body.into())
@@ -43,7 +44,8 @@ fn bodies(count: usize) -> Vec<String> {
 #[tokio::test]
 async fn queued_messages_are_batched_with_individual_receipts() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(2).build().expect("valid settings");
+    let producer =
+        mock.client().producer().timeout(DEADLINE).requests_in_flight(2).build().expect("valid settings");
     let outcomes = send_all(&producer, bodies(1_000)).await;
     let log = mock.log();
     assert_eq!(log.len(), 1_000);
@@ -66,7 +68,7 @@ async fn queued_messages_are_batched_with_individual_receipts() {
 #[tokio::test]
 async fn queues_are_selected_round_robin_and_reported_in_receipts() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().build().expect("valid settings");
+    let producer = mock.client().producer().timeout(DEADLINE).build().expect("valid settings");
     let mut queues = Vec::new();
     for body in bodies(8) {
         queues.push(producer.send(message(body)).await.expect("stored").queue.expect("chosen"));
@@ -79,8 +81,14 @@ async fn queues_are_selected_round_robin_and_reported_in_receipts() {
 #[tokio::test]
 async fn batches_respect_the_size_limit() {
     let mock = MockCluster::start();
-    let producer =
-        mock.client().producer().requests_in_flight(1).compression(false).build().expect("valid settings");
+    let producer = mock
+        .client()
+        .producer()
+        .timeout(DEADLINE)
+        .requests_in_flight(1)
+        .compression(false)
+        .build()
+        .expect("valid settings");
     let big: Vec<String> = (0..6).map(|i| format!("{i}{}", "x".repeat(100 * 1024))).collect();
     assert!(send_all(&producer, big).await.iter().all(Result::is_ok));
     assert!(mock.sends().iter().all(|send| send.bodies.len() <= 2));
@@ -89,7 +97,7 @@ async fn batches_respect_the_size_limit() {
 #[tokio::test]
 async fn outstanding_sequence_pins_the_floor() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().build().expect("valid settings");
+    let producer = mock.client().producer().timeout(DEADLINE).build().expect("valid settings");
     mock.script([Step::Block]);
     let slow = producer.send(message("slow"));
     let others = async {
@@ -110,7 +118,8 @@ async fn outstanding_sequence_pins_the_floor() {
 #[tokio::test]
 async fn no_more_than_1024_sequences_are_outstanding() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(16).build().expect("valid settings");
+    let producer =
+        mock.client().producer().timeout(DEADLINE).requests_in_flight(16).build().expect("valid settings");
     // The first request hangs until the others have used up the window.
     mock.script([Step::Slow(Duration::from_millis(300))]);
     let outcomes = send_all(&producer, bodies(3_000)).await;
@@ -123,7 +132,8 @@ async fn no_more_than_1024_sequences_are_outstanding() {
 #[tokio::test]
 async fn rejected_message_does_not_fail_its_batch() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
+    let producer =
+        mock.client().producer().timeout(DEADLINE).requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::RejectSecond(43_101)]);
     let outcomes = send_one_then_batch(&mock, &producer).await;
     let rejected: Vec<_> = outcomes.iter().map(Result::is_err).collect();
@@ -135,7 +145,8 @@ async fn rejected_message_does_not_fail_its_batch() {
 #[tokio::test]
 async fn rejected_batch_is_retried_message_by_message() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
+    let producer =
+        mock.client().producer().timeout(DEADLINE).requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::RejectBatch(40_007), Step::Slow(Duration::ZERO), Step::Reject(40_007, None)]);
     let outcomes = send_one_then_batch(&mock, &producer).await;
     let rejected: Vec<_> = outcomes.iter().map(Result::is_err).collect();
@@ -148,7 +159,8 @@ async fn rejected_batch_is_retried_message_by_message() {
 #[tokio::test]
 async fn only_entries_with_an_unknown_outcome_are_retried() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
+    let producer =
+        mock.client().producer().timeout(DEADLINE).requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::RejectSecond(50_400)]);
     let outcomes = send_one_then_batch(&mock, &producer).await;
     assert!(outcomes.iter().all(Result::is_ok));
@@ -162,7 +174,8 @@ async fn only_entries_with_an_unknown_outcome_are_retried() {
 #[tokio::test]
 async fn message_that_expires_in_the_queue_is_not_stored() {
     let mock = MockCluster::start();
-    let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
+    let producer =
+        mock.client().producer().timeout(DEADLINE).requests_in_flight(1).build().expect("valid settings");
     mock.script([Step::Block]);
     let first = producer.send(message("first"));
     let second = async {

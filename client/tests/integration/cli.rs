@@ -3,14 +3,16 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
+use mq_timing::speed_bounds;
+
 use crate::mock::messaging::ReceiveStep;
 use crate::mock::{MockCluster, Step, TOPIC};
 
-/// Runs `mqadmin` against the mock cluster with a request timeout of one second.
+/// Runs `mqadmin` against the mock cluster.
 fn run_with(mock: &MockCluster, arguments: &[&str], input: &str) -> Output {
     let addresses: Vec<_> = (0..mock.count()).map(|node| mock.address(node)).collect();
     let mut child = Command::new(env!("CARGO_BIN_EXE_mqadmin"))
-        .args(["--broker", &addresses.join(","), "--timeout", "1s"])
+        .args(["--broker", &addresses.join(",")])
         .args(arguments)
         .env_remove("NAMESRV_ADDR")
         .env("TZ", "UTC0")
@@ -25,6 +27,11 @@ fn run_with(mock: &MockCluster, arguments: &[&str], input: &str) -> Output {
 
 fn run(mock: &MockCluster, arguments: &[&str]) -> Output {
     run_with(mock, arguments, "")
+}
+
+/// Runs a command that retries until its timeout.
+fn run_to_timeout(mock: &MockCluster, arguments: &[&str]) -> Output {
+    run(mock, &[&["--timeout", "500ms"][..], arguments].concat())
 }
 
 #[track_caller]
@@ -155,10 +162,10 @@ fn exit_codes_identify_the_error() {
         assert_exit(&run(&mock, &["topic", "create", "-t", "a"]), exit);
     }
     mock.state.lock().admin.extend(vec![50_002; 1_000]);
-    assert_exit(&run(&mock, &["topic", "create", "-t", "a"]), 4);
+    assert_exit(&run_to_timeout(&mock, &["topic", "create", "-t", "a"]), 4);
     mock.state.lock().admin.clear();
     (0..3).for_each(|node| mock.kill(node));
-    assert_exit(&run(&mock, &["topic", "list"]), 4);
+    assert_exit(&run_to_timeout(&mock, &["topic", "list"]), 4);
 }
 
 #[test]
@@ -232,8 +239,13 @@ fn lines_are_sent_and_counted() {
     assert_exit(&run(&mock, &["send", "-t", TOPIC, "/no/such/file"]), 2);
     mock.script([Step::Reject(40_300, None)]);
     assert_exit(&run(&mock, &["send", "-t", TOPIC, "--body", "x"]), 5);
+    mock.script([Step::Reject(50_400, Some("below-floor"))]);
+    assert_exit(&run(&mock, &["send", "-t", TOPIC, "--body", "x"]), 1);
     mock.script(vec![Step::Hang; 20]);
-    assert_exit(&run(&mock, &["send", "-t", TOPIC, "--body", "x", "--send-timeout", "300ms"]), 1);
+    let output = run(&mock, &["send", "-t", TOPIC, "--body", "x", "--send-timeout", "300ms"]);
+    // The timeout can expire before the request leaves.
+    let unsent = output.status.code() == Some(4) && mock.state.lock().script.len() == 20;
+    assert_exit(&output, if unsent && !speed_bounds() { 4 } else { 1 });
 }
 
 #[test]
@@ -271,7 +283,7 @@ fn replicas_are_compared() {
     assert_exit(&outdated, 4);
     assert!(String::from_utf8_lossy(&outdated.stderr).contains("42800"), "{outdated:?}");
     mock.kill(2);
-    assert_exit(&run(&mock, &["digest"]), 4);
+    assert_exit(&run_to_timeout(&mock, &["digest"]), 4);
 }
 
 #[test]
@@ -286,12 +298,16 @@ fn leadership_is_transferred() {
 #[test]
 fn bench_measures_acknowledged_sends() {
     let mock = MockCluster::start();
-    let arguments = ["bench", "-t", TOPIC, "--in-flight", "1,8", "--duration", "200ms", "--warm-up", "50ms"];
-    let text = assert_exit(&run(&mock, &arguments), 0);
+    let arguments = ["bench", "-t", TOPIC, "--in-flight", "1,8", "--warm-up", "50ms", "--duration"];
+    let text = assert_exit(&run(&mock, &[&arguments[..], &["200ms"]].concat()), 0);
     assert!(text.lines().count() == 3 && text.starts_with("IN FLIGHT"), "{text}");
-    let values = json(&run(&mock, &[&arguments[..], &["--json"]].concat()));
-    assert!(values[1]["confirmed"].as_u64() > Some(0), "{values:?}");
-    assert_eq!(values[1]["unknown"], 0);
+    // Only acknowledgements within the duration count, so it must be longer than one send takes.
+    let counts_a_send = |duration: &'static str| {
+        let values = json(&run(&mock, &[&arguments[..], &[duration, "--json"]].concat()));
+        assert_eq!(values[1]["unknown"], 0);
+        values[1]["confirmed"].as_u64() > Some(0)
+    };
+    assert!(["200ms", "2s", "20s"].into_iter().any(counts_a_send));
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::io::{Seek, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use mq_timing::DEADLINE;
+
 use crate::mock::{MockCluster, Step};
 
 // POSIX rules, so that the tests need no time zone database.
@@ -250,7 +252,7 @@ fn send_does_not_wait_for_the_next_line_of_a_pipe() {
     let mut child =
         mqadmin(&mock, "send -t demo").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("runs");
     child.stdin.as_mut().expect("piped").write_all(b"first\n").expect("writable");
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + DEADLINE;
     while mock.log().is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }

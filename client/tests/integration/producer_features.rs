@@ -7,6 +7,7 @@ use mq_client::{
     BATCH_MESSAGES_MAX, BODY_BYTES_MAX, ConfigError, InvalidMessage, Message, MessageQueue, NotStored,
     Producer, RequestError, Resolution, SendError,
 };
+use mq_timing::DEADLINE;
 
 use crate::mock::layout::{MockGroups, NAMES};
 use crate::mock::{MockCluster, Step, TOPIC};
@@ -16,7 +17,7 @@ fn message(body: impl ToString) -> Message {
 }
 
 fn producer(mock: &MockCluster) -> Producer {
-    mock.client().producer().requests_in_flight(1).build().expect("valid settings")
+    mock.client().producer().timeout(DEADLINE).requests_in_flight(1).build().expect("valid settings")
 }
 
 #[track_caller]
@@ -64,7 +65,7 @@ async fn batch_with_mixed_results_is_not_reported_as_rejected() {
 #[tokio::test]
 async fn batch_leaves_a_closed_broker_group_as_a_whole() {
     let mock = MockGroups::start();
-    let producer = mock.client().producer().build().expect("valid settings");
+    let producer = mock.client().producer().timeout(DEADLINE).build().expect("valid settings");
     producer.queues(TOPIC).await.expect("a route");
     mock.layout.lock().copies[0].write_queues = 0;
     let receipts = producer.send_batch([1, 2, 3].map(message)).await.expect("stored");
@@ -93,8 +94,13 @@ async fn invalid_batches_and_delays_are_not_sent() {
 async fn message_for_a_selected_queue_never_moves() {
     for preserve_order in [false, true] {
         let mock = MockGroups::start();
-        let producer =
-            mock.client().producer().preserve_order(preserve_order).build().expect("valid settings");
+        let producer = mock
+            .client()
+            .producer()
+            .timeout(DEADLINE)
+            .preserve_order(preserve_order)
+            .build()
+            .expect("valid settings");
         let queue = producer.queues(TOPIC).await.expect("a route").remove(6);
         assert_eq!(queue.to_string(), "demo/broker-b/2");
         let send = |number| producer.send(message(number).queue(&queue));
@@ -118,7 +124,12 @@ async fn message_for_a_selected_queue_never_moves() {
 #[tokio::test]
 async fn ordered_producer_avoids_a_slow_broker_group() {
     let mock = MockGroups::start();
-    let producer = mock.client().producer().preserve_order(true).slow_threshold(Duration::from_millis(100));
+    let producer = mock
+        .client()
+        .producer()
+        .timeout(DEADLINE)
+        .preserve_order(true)
+        .slow_threshold(Duration::from_millis(100));
     let producer = producer.build().expect("valid settings");
     mock.groups[0].script(vec![Step::Slow(Duration::from_millis(200)); 1_000]);
     let started = Instant::now();

@@ -10,6 +10,7 @@ use mq_client::admin::AdminError;
 use mq_client::{Client, Credentials, FilterExpression, Message, NotStored, ReceiveError, SendError, Tls};
 use mq_protocol::cluster::acl_change::Change;
 use mq_protocol::names::NODE_CERTIFICATE_NAME;
+use mq_timing::{DEADLINE, NEVER};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
@@ -20,7 +21,6 @@ use crate::mock::messaging::ReceiveStep;
 use crate::mock::{MockCluster, TOPIC};
 
 const SECRET: &str = "s3cr3t-key";
-const LIMIT: Duration = Duration::from_secs(20);
 
 fn secured() -> MockCluster {
     let mock = MockCluster::with_nodes(1);
@@ -80,17 +80,16 @@ async fn serve_tls(mock: &MockCluster, dir: &Path) -> String {
 #[tokio::test]
 async fn denials_are_final_and_consumers_recover() {
     let mock = secured();
-    let long = Duration::from_secs(600);
     for builder in [mock.builder(), mock.builder().credentials(credentials("wrong"))] {
         let client = builder.build().expect("valid");
-        let producer = client.producer().timeout(long).build().expect("valid");
-        let sent = timeout(LIMIT, producer.send(Message::new(TOPIC, "x"))).await.expect("no retries");
+        let producer = client.producer().timeout(NEVER).build().expect("valid");
+        let sent = timeout(DEADLINE, producer.send(Message::new(TOPIC, "x"))).await.expect("no retries");
         assert!(
             matches!(&sent, Err(SendError::NotStored { why: NotStored::Refused(cause), .. }) if cause.is_unauthenticated()),
             "{sent:?}"
         );
         let listed =
-            timeout(LIMIT, client.admin().timeout(long).topics("", false)).await.expect("no retries");
+            timeout(DEADLINE, client.admin().timeout(NEVER).topics("", false)).await.expect("no retries");
         assert!(
             matches!(&listed, Err(AdminError::Refused(cause)) if cause.is_unauthenticated()),
             "{listed:?}"
@@ -100,12 +99,12 @@ async fn denials_are_final_and_consumers_recover() {
     mock.state.lock().denials = 0;
     let client = mock.builder().credentials(credentials(SECRET)).build().expect("valid");
     assert!(!format!("{client:?}").contains(SECRET));
-    let producer = client.producer().timeout(long).build().expect("valid");
+    let producer = client.producer().timeout(NEVER).build().expect("valid");
     producer.send(Message::new(TOPIC, "allowed")).await.expect("stored");
     assert_eq!(std::mem::replace(&mut mock.state.lock().denials, 0), 0, "every request is signed");
 
     mock.state.lock().forbidden = true;
-    let sent = timeout(LIMIT, producer.send(Message::new(TOPIC, "x"))).await.expect("no retries");
+    let sent = timeout(DEADLINE, producer.send(Message::new(TOPIC, "x"))).await.expect("no retries");
     assert!(
         matches!(&sent, Err(SendError::NotStored { why: NotStored::Refused(cause), .. }) if cause.is_forbidden()),
         "{sent:?}"
@@ -116,13 +115,13 @@ async fn denials_are_final_and_consumers_recover() {
         .messages()
         .expect("valid");
     for _ in 0..2 {
-        let next = timeout(LIMIT, messages.next()).await.expect("an error");
+        let next = timeout(DEADLINE, messages.next()).await.expect("an error");
         assert!(matches!(&next, Some(Err(ReceiveError::Refused(cause))) if cause.is_forbidden()), "{next:?}");
     }
     assert!(mock.state.lock().denials < 100, "the consumer backs off");
     mock.state.lock().forbidden = false;
     mock.state.lock().receive.push_back(ReceiveStep::Messages(vec!["again"]));
-    timeout(LIMIT, async { while messages.next().await.expect("an open stream").is_err() {} })
+    timeout(DEADLINE, async { while messages.next().await.expect("an open stream").is_err() {} })
         .await
         .expect("recovery");
     assert_eq!(mock.log(), ["allowed"]);
@@ -144,7 +143,7 @@ async fn tls_verifies_the_server_and_explains_failures() {
         |name| trust("ca.pem").node_certificate_files(dir.join("b1.pem"), dir.join("b1.key"), name).ok();
     let client = |address: &str, tls: Option<Tls>| {
         let builder =
-            Client::builder().brokers([address]).credentials(credentials(SECRET)).connect_timeout(LIMIT);
+            Client::builder().brokers([address]).credentials(credentials(SECRET)).connect_timeout(DEADLINE);
         tls.into_iter().fold(builder, |builder, tls| builder.tls(tls)).build().expect("valid")
     };
 
@@ -162,8 +161,12 @@ async fn tls_verifies_the_server_and_explains_failures() {
         let error = client(address, tls).admin().broker_groups().await.expect_err(advice).to_string();
         assert!(error.contains(advice), "{error}");
     }
-    let untrusting =
-        Client::builder().name_servers([&address]).tls(trust("other/ca.pem")).build().expect("valid");
+    let untrusting = Client::builder()
+        .name_servers([&address])
+        .connect_timeout(DEADLINE)
+        .tls(trust("other/ca.pem"))
+        .build()
+        .expect("valid");
     let error = untrusting.admin().timeout(Duration::from_secs(2)).users().await.expect_err("untrusted");
     assert!(error.to_string().contains("trust the CA"), "retries keep the advice: {error}");
     assert!(

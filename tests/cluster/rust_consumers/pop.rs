@@ -25,6 +25,7 @@ fn push(client: &Client, group: &str, topic: &str) -> PushConsumerBuilder {
         .push_consumer(group)
         .subscribe(topic, FilterExpression::all())
         .timeout(TIMEOUT)
+        .shutdown_timeout(TIMEOUT)
         .invisible_duration(INVISIBLE)
 }
 

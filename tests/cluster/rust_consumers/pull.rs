@@ -227,6 +227,7 @@ async fn sync(
             if ![50_002, 50_400].contains(&last.0) {
                 break;
             }
+            tokio::time::sleep(WAIT).await;
         }
     }
     last
@@ -263,7 +264,7 @@ pub async fn dead_member_cannot_lower_an_offset(run: &Run) {
 pub async fn pull_does_not_revive_a_deleted_copy(run: &Run) {
     let copy =
         DeleteTopicRequest { group: "broker-c".to_owned(), name: "retired".to_owned(), ..Default::default() };
-    run.client().0.admin().delete_topic(copy).await.expect("failed to delete the copy");
+    run.client().0.admin().timeout(TIMEOUT).delete_topic(copy).await.expect("failed to delete the copy");
     let resource =
         |name: &str| Some(v2::Resource { resource_namespace: String::new(), name: name.to_owned() });
     let broker = Some(v2::Broker { name: "broker-c".to_owned(), ..Default::default() });

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mq_remoting::request::{DELETE_TOPIC_IN_BROKER, PULL_MESSAGE};
 use mq_tests::{Cluster, CommandExt, Load, bin_dir, block_on, command, read, wait_until, write};
+use mq_timing::speed_bound;
 
 use super::requests::{pull, receive, remoting, send_normal, send_v2};
 use super::wire::{Connection, Request, SECRET_PREFIX, Transport, User, Verdict, certificate};
@@ -68,7 +69,11 @@ fn a_running_cluster_is_secured_without_losing_a_message() {
     assert_eq!(unsigned(Transport::tls(&cluster)).verdict, Verdict::Unauthenticated);
     for report in [plain, signed.finish()] {
         println!("{} messages; the longest send took {:?}", report.sent, report.longest_send);
-        assert!(report.longest_send < Duration::from_secs(5), "a send took {:?}", report.longest_send);
+        assert!(
+            report.longest_send < speed_bound(Duration::from_secs(5)),
+            "a send took {:?}",
+            report.longest_send
+        );
     }
     cluster.verify_replicas();
 }

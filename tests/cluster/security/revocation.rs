@@ -7,6 +7,7 @@ use mq_protocol::cluster::acl_change::{Change, DeleteRules, DeleteUser, UpdateUs
 use mq_protocol::cluster::{Secret, WatchKvRequest};
 use mq_remoting::request::{GET_ROUTEINFO_BY_TOPIC, PULL_MESSAGE};
 use mq_tests::Cluster;
+use mq_timing::speed_bound;
 use tokio::time::{sleep, timeout};
 
 use super::requests::{consumer_settings, pull, receive, remoting, rpc, send_normal, send_v2};
@@ -96,7 +97,7 @@ pub async fn check(cluster: &Cluster) {
     };
     let is_denied_in_time = |(reply, ended): &(Reply, Instant)| {
         matches!(reply.verdict, Verdict::Forbidden | Verdict::Unauthenticated)
-            && (began..applied + PROPAGATION).contains(ended)
+            && (began..applied + speed_bound(PROPAGATION)).contains(ended)
     };
     let describe = |((name, probe), end): (&(&str, &Probe), &Result<(Reply, Instant), _>)| {
         let end =

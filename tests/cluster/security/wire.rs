@@ -6,7 +6,6 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use futures::{StreamExt as _, stream};
@@ -16,6 +15,7 @@ use mq_protocol::signature::SigningKey;
 use mq_protocol::{headers, v2};
 use mq_remoting::{Client, Frame, response};
 use mq_tests::Cluster;
+use mq_timing::DEADLINE;
 use prost::Message as _;
 use prost::bytes::{Buf as _, BufMut as _, Bytes};
 use rustls::pki_types::pem::PemObject as _;
@@ -33,7 +33,6 @@ use tonic::{Code, Status, Streaming};
 
 /// The start of the secret of every user that a test creates.
 pub const SECRET_PREFIX: &str = "not-for-any-log";
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Clone)]
 pub struct User {
@@ -108,7 +107,7 @@ impl Transport {
         // A resumed session would show the certificate of an earlier connection.
         config.resumption = rustls::client::Resumption::disabled();
         let (connector, name) = (TlsConnector::from(Arc::new(config)), name.try_into().expect("a name"));
-        timeout(RESPONSE_TIMEOUT, connector.connect(name, self.tcp(address).await?)).await?
+        timeout(DEADLINE, connector.connect(name, self.tcp(address).await?)).await?
     }
 
     async fn connect(&self, address: &str, alpn: Option<&str>) -> io::Result<Box<dyn Stream>> {
@@ -150,7 +149,7 @@ impl Transport {
         let (mut stream, mut response) = (self.connect(address, None).await.ok()?, Vec::new());
         stream.write_all(request.as_bytes()).await.ok()?;
         // An unclean end of the connection leaves what was read.
-        let _ = timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut response)).await;
+        let _ = timeout(DEADLINE, stream.read_to_end(&mut response)).await;
         let text = String::from_utf8_lossy(&response).into_owned();
         Some((text.split(' ').nth(1)?.parse().ok()?, text))
     }
@@ -347,7 +346,7 @@ impl Connection {
                     .unwrap_or_else(|error| Reply::of_error(rpc, &error)),
             }
         };
-        timeout(RESPONSE_TIMEOUT, exchange).await.unwrap_or_else(|_| Reply::new(Verdict::NoResponse, ""))
+        timeout(DEADLINE, exchange).await.unwrap_or_else(|_| Reply::new(Verdict::NoResponse, ""))
     }
 
     async fn call_remoting(&mut self, user: Option<&User>, mut frame: Frame) -> io::Result<Frame> {

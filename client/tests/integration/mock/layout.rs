@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mq_client::Client;
 use mq_protocol::{placement, v2};
+use mq_timing::DEADLINE;
 use parking_lot::Mutex;
 
 use super::MockCluster;
@@ -92,6 +93,6 @@ impl MockGroups {
 
     pub fn client(&self) -> Client {
         let addresses = self.groups.iter().map(|group| group.address(0));
-        Client::builder().brokers(addresses).build().expect("valid addresses")
+        Client::builder().brokers(addresses).connect_timeout(DEADLINE).build().expect("valid addresses")
     }
 }

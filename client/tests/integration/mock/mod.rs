@@ -18,6 +18,7 @@ use mq_protocol::cluster::broker_admin_server::BrokerAdminServer;
 use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::headers::ProducerSequence;
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
+use mq_timing::DEADLINE;
 use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 use tokio::runtime::Runtime;
@@ -179,7 +180,7 @@ impl MockCluster {
 
     pub fn builder(&self) -> ClientBuilder {
         let addresses = self.state.lock().addresses.clone();
-        Client::builder().brokers(addresses)
+        Client::builder().brokers(addresses).connect_timeout(DEADLINE)
     }
 
     pub fn script(&self, steps: impl IntoIterator<Item = Step>) {
@@ -195,7 +196,7 @@ impl MockCluster {
     pub fn kill(&mut self, node: usize) {
         if let Some(runtime) = self.nodes[node].take() {
             // Waiting for a runtime is not allowed on the thread of an async test.
-            let stop = std::thread::spawn(|| runtime.shutdown_timeout(Duration::from_secs(5)));
+            let stop = std::thread::spawn(|| runtime.shutdown_timeout(DEADLINE));
             stop.join().expect("the node stops");
         }
     }
