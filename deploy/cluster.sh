@@ -470,8 +470,21 @@ command_up() {
   for node in $NAME_NODES $BROKER_NODES $GATEWAY_NODES; do launch "$node" || exit $FAILED; done
   # shellcheck disable=SC2086 # the lists of nodes are words
   await_leaders $NAME_NODES $BROKER_NODES
-  if [ "$wait_s" -gt 0 ]; then show; fi
+  if [ "$wait_s" -gt 0 ]; then show_healthy; fi
   explain_security
+}
+
+# On a busy machine, a cluster that was just healthy can miss a status request or be in another election.
+show_healthy() {
+  local end=$((SECONDS + wait_s)) table
+  until table=$(show 2>"$dir/status.err"); do
+    if [ $SECONDS -ge $end ]; then show; return; fi
+    # shellcheck disable=SC2086 # the lists of nodes are words
+    report_dead $NAME_NODES $BROKER_NODES || exit $FAILED
+    sleep 0.1
+  done
+  say "$table"
+  cat "$dir/status.err" >&2
 }
 
 show() {

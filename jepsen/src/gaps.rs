@@ -15,7 +15,7 @@ use mq_client::Client;
 use crate::cluster::{Cluster, NodeView, Observer, Options, Signal};
 use crate::demo::checker::{Outcome, Sent, longest_gap};
 use crate::demo::send::Sender;
-use crate::setup;
+use crate::{setup, speed};
 use full_load::{FullLoad, first_receive};
 
 const TOPIC: &str = "gaps";
@@ -172,7 +172,8 @@ async fn round(
         ensure!(Instant::now() < end, "only {} % are sent after {HEALTHY_TIMEOUT:?}", sender.percent());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let leader = observer.leader_of_group(group).await.context("no leader to signal")?;
+    let leader =
+        observer.wait_for_leader(group, speed::bound(Duration::ZERO)).await.context("no leader to signal")?;
     let (node, note) = signal_victim(settings.fault, victim, (cluster, observer), &leader).await?;
     let receive = match load {
         Some(load) => {
@@ -187,7 +188,7 @@ async fn round(
         None => None,
     };
     let outcome = sending.outcome().await;
-    let next = observer.leader_of_group(group).await;
+    let next = observer.wait_for_leader(group, speed::bound(Duration::ZERO)).await;
     heal(settings.fault, cluster, &node).await?;
     observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
     let (sent, _) = outcome?;

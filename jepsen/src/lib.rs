@@ -7,6 +7,7 @@
 pub mod body;
 pub mod checker;
 pub mod cluster;
+mod compat;
 pub mod demo;
 pub mod doctor;
 pub mod gaps;
@@ -22,6 +23,10 @@ pub mod script;
 pub mod setup;
 pub mod snapshots;
 pub mod soak;
+mod speed;
 pub mod sys;
 pub mod verdict;
 pub mod workload;
+
+#[doc(hidden)]
+pub use compat::{wire, wire_held, wire_queue};

@@ -22,7 +22,7 @@ use crate::nemesis::schedule::Class;
 use crate::rpc::admin;
 pub use crate::workload::Workload;
 use crate::workload::driver::{Context, Driver};
-use crate::{snapshots, verdict};
+use crate::{snapshots, speed, verdict};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -203,7 +203,8 @@ impl Phases<'_> {
             return Ok(());
         }
         println!("longer   {}", shortfalls.join("; "));
-        let (stop, end) = (AtomicBool::new(false), Instant::now() + 2 * self.context.settings.time_limit);
+        let stop = AtomicBool::new(false);
+        let end = Instant::now() + 2 * speed::bound(self.context.settings.time_limit);
         let covered = async {
             loop {
                 tokio::time::sleep(Duration::from_secs(1)).await;

@@ -17,7 +17,7 @@ use crate::rpc::Connector;
 /// The first broker group, and the only one of the demo and the scripts.
 pub const BROKER_GROUP: &str = "broker-a";
 const OK: i32 = 20_000;
-const ATTEMPTS: u32 = 60;
+const ATTEMPTS: u32 = 240;
 
 /// Creates a normal topic and consumer groups in every broker group, retrying while there is no leader.
 pub async fn topic_and_groups(

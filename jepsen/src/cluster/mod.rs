@@ -18,6 +18,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::process::Command;
 
 use crate::rpc::Connectors;
+use crate::speed;
 use crate::sys::switch::{self, NETWORK};
 use audit::Audit;
 pub use machines::{Machines, PowerCut};
@@ -272,15 +273,18 @@ impl Cluster {
 
     /// Waits for a killed node to exit.
     pub async fn wait_for_exit(&self, node: &str) -> anyhow::Result<()> {
-        let end = Instant::now() + SIGNAL_TIMEOUT;
+        let limit = speed::bound(SIGNAL_TIMEOUT);
+        let end = Instant::now() + limit;
         while Instant::now() < end {
             // PID 1 of a sandbox must reap the nodes; their files stay open until the last thread exits.
-            if !self.process(node).is_some_and(|process| process.alive() || process.reap().is_none()) {
+            let remains =
+                |process: NodeProcess| process.alive() || process.reap().is_none() || process.has_threads();
+            if !self.process(node).is_some_and(remains) {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        bail!("{node} did not exit within {SIGNAL_TIMEOUT:?}");
+        bail!("{node} did not exit within {limit:?}");
     }
 
     /// Returns `None` while a node runs. In a sandbox, the first call after it exits on its own returns its
@@ -294,10 +298,11 @@ impl Cluster {
     pub async fn pause(&self, nodes: &[&str]) -> anyhow::Result<()> {
         let running: Vec<&str> =
             nodes.iter().copied().filter(|node| self.signal(node, Signal::STOP)).collect();
-        let end = Instant::now() + SIGNAL_TIMEOUT;
+        let limit = speed::bound(SIGNAL_TIMEOUT);
+        let end = Instant::now() + limit;
         for node in running {
             while self.process(node).is_some_and(|process| process.alive() && !process.paused()) {
-                ensure!(Instant::now() < end, "{node} still runs {SIGNAL_TIMEOUT:?} after SIGSTOP");
+                ensure!(Instant::now() < end, "{node} still runs {limit:?} after SIGSTOP");
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
@@ -424,3 +429,6 @@ fn value<'a>(text: &'a str, name: &str) -> anyhow::Result<&'a str> {
 fn nodes(letter: char, addresses: &str) -> Vec<(String, String)> {
     (1..).zip(addresses.split(',')).map(|(n, address)| (format!("{letter}{n}"), address.to_owned())).collect()
 }
+
+#[doc(hidden)]
+pub use self::{NodeProcess as Recorded, observer as observe};

@@ -26,6 +26,12 @@ impl NodeProcess {
         state_of(self.pid).is_some_and(|(state, started)| started == self.started && state != 'Z')
     }
 
+    /// Returns whether it has threads besides the main one, which they can outlive.
+    pub(super) fn has_threads(self) -> bool {
+        state_of(self.pid).is_some_and(|(_, started)| started == self.started)
+            && std::fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|tasks| tasks.count() > 1)
+    }
+
     /// Returns whether it is stopped by a signal, including under a tracer.
     pub fn paused(self) -> bool {
         state_of(self.pid)
@@ -59,6 +65,9 @@ fn state_of(pid: i32) -> Option<(char, u64)> {
     let state = fields.next()?.chars().next()?;
     Some((state, fields.nth(18)?.parse().ok()?))
 }
+
+#[doc(hidden)]
+pub use self::NodeProcess as Recorded;
 
 #[cfg(test)]
 mod tests {

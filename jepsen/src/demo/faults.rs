@@ -6,9 +6,13 @@ use anyhow::{bail, ensure};
 
 use super::send::Sender;
 use crate::cluster::{Cluster, NodeView, Observer};
+use crate::speed;
 
 const NEW_LEADER_LIMIT: Duration = Duration::from_secs(20);
 const PROGRESS_LIMIT: Duration = Duration::from_secs(120);
+/// Sending waits at these points for the kills, so that lines remain however long it takes to find a leader.
+pub(super) const BROKER_KILL_BY_PERCENT: u64 = 50;
+const NAME_KILL_BY_PERCENT: u64 = 83;
 
 /// A killed leader and its successor.
 #[derive(Debug, Clone)]
@@ -99,30 +103,36 @@ async fn kill(
     sender: &Sender,
     group: Group,
 ) -> anyhow::Result<Killed> {
-    let end = Instant::now() + NEW_LEADER_LIMIT;
+    let limit = speed::bound(NEW_LEADER_LIMIT);
+    let end = Instant::now() + limit;
     let leader = loop {
-        ensure!(Instant::now() < end, "no leader to kill within {} s", NEW_LEADER_LIMIT.as_secs());
-        let Some(leader) = group.leader(observer).await else { continue };
-        if group.still_leads(observer, &leader).await {
+        ensure!(Instant::now() < end, "no leader to kill within {} s", limit.as_secs());
+        if let Some(leader) = group.leader(observer).await
+            && group.still_leads(observer, &leader).await
+        {
             break leader;
         }
+        tokio::time::sleep(Duration::from_millis(20)).await;
     };
     // Waits a few milliseconds at most, as long as lines remain to be sent.
-    while sender.in_flight() == 0 && Instant::now() < end {
+    let mut in_flight = sender.in_flight();
+    while in_flight == 0 && Instant::now() < end {
+        // The percentage is rounded down, so one more might release no line.
+        sender.release_to(sender.percent() + 2);
         tokio::time::sleep(Duration::from_micros(200)).await;
+        in_flight = sender.in_flight();
     }
-    let in_flight = sender.in_flight();
     let began = Instant::now();
     let process = cluster.kill(&leader.node).await?;
+    sender.release_to(match group {
+        Group::Brokers => NAME_KILL_BY_PERCENT,
+        Group::Names => 100,
+    });
     let successor = loop {
         match group.leader(observer).await {
             Some(next) if next.node != leader.node => break next,
-            _ if Instant::now() > began + NEW_LEADER_LIMIT => {
-                bail!(
-                    "no new leader within {} s after {} was killed",
-                    NEW_LEADER_LIMIT.as_secs(),
-                    leader.node
-                )
+            _ if Instant::now() > began + limit => {
+                bail!("no new leader within {} s after {} was killed", limit.as_secs(), leader.node)
             }
             _ => tokio::time::sleep(Duration::from_millis(5)).await,
         }

@@ -16,9 +16,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use mq_client::Client;
 
+use crate::cluster::observer::NAME_GROUP;
 use crate::cluster::{Cluster, Observer, Options};
 use crate::setup;
 use checker::compare;
@@ -67,8 +68,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     std::fs::write(cluster.dir().join(MARKER), "")?;
     let observer = Arc::new(Observer::new(&cluster));
     observer.wait_until_healthy(HEALTHY_TIMEOUT).await?;
-    let leaders = (observer.name_leader().await, observer.broker_leader().await);
-    let (Some(name_leader), Some(leader)) = &leaders else { bail!("lost a leader right after startup") };
+    let name_leader = observer.wait_for_leader(NAME_GROUP, HEALTHY_TIMEOUT).await?;
+    let leader = observer.wait_for_leader(setup::BROKER_GROUP, HEALTHY_TIMEOUT).await?;
     printer.started(&cluster, &name_leader.node, &leader.node, began.elapsed());
     setup::topic_and_groups(&cluster, TOPIC, QUEUES, &[CONSUMER_GROUP]).await?;
     printer.topic(TOPIC, QUEUES, setup::BROKER_GROUP);
@@ -100,8 +101,10 @@ async fn send_and_verify(
         .build()?;
 
     let sender = Sender::new(&client, TOPIC, Arc::clone(&lines), settings.rate)?;
+    sender.hold_at(faults::BROKER_KILL_BY_PERCENT);
     let sending = sender.start();
     let killed = faults::kill_both(cluster, observer, &sender).await;
+    sender.release_to(100);
     let (sent, took) = sending.outcome().await?;
     printer.sent(&sent, took, &settings.file);
     let killed: [Killed; 2] = killed?;
@@ -152,3 +155,6 @@ async fn clear(options: &Options) -> anyhow::Result<()> {
     );
     Cluster::purge(options).await
 }
+
+#[doc(hidden)]
+pub use self::checker as judge;

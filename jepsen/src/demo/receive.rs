@@ -7,11 +7,13 @@ use mq_client::{Client, FilterExpression, MessageView};
 use tokio::task::JoinSet;
 
 use super::checker::{Delivery, Outcome, Sent};
+use crate::speed;
 
 const BATCH: usize = 32;
 const INVISIBLE: Duration = Duration::from_secs(30);
 /// Long-polling timeout. The final poll must return no messages.
 const LAST_POLL: Duration = Duration::from_millis(1_500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of ack batches in flight.
 const PENDING_ACKS_MAX: usize = 8;
 
@@ -34,7 +36,11 @@ pub async fn drain(
     lines: &[Vec<u8>],
     sent: &[Sent],
 ) -> anyhow::Result<Received> {
-    let consumer = client.simple_consumer(group).subscribe(topic, FilterExpression::all()).build()?;
+    let consumer = client
+        .simple_consumer(group)
+        .subscribe(topic, FilterExpression::all())
+        .timeout(speed::DEADLINE)
+        .build()?;
     let known: BTreeMap<&[u8], u64> =
         (1u64..).zip(lines).map(|(line, text)| (text.as_slice(), line)).collect();
     let mut missing: BTreeSet<u64> = sent
@@ -42,8 +48,7 @@ pub async fn drain(
         .filter(|sent| matches!(sent.outcome, Outcome::Acknowledged { .. }))
         .map(|sent| sent.line)
         .collect();
-    let end =
-        Instant::now() + Duration::from_secs(60) + Duration::from_millis(5) * u32::try_from(lines.len())?;
+    let end = Instant::now() + 2 * speed::DEADLINE + Duration::from_millis(5) * u32::try_from(lines.len())?;
     let mut received = Received::default();
     let mut acks: JoinSet<u64> = JoinSet::new();
     while Instant::now() < end {
@@ -52,6 +57,7 @@ pub async fn drain(
             Err(error) if received.retries < 20 => {
                 tracing::debug!(%error, "retrying receive");
                 received.retries += 1;
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -92,3 +98,6 @@ fn to_delivery(message: &MessageView, line: Option<u64>) -> Delivery {
         attempt: message.delivery_attempt(),
     }
 }
+
+#[doc(hidden)]
+pub use self::drain as everything;

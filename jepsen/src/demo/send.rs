@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_client::{Client, Message, Producer, SendError};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::checker::{Outcome, Sent};
+use crate::speed;
 
 const IN_FLIGHT_MAX: usize = 64;
 /// Timeout of a send, including retries.
@@ -29,6 +30,8 @@ struct Progress {
     started: Instant,
     begun: AtomicU64,
     in_flight: AtomicUsize,
+    /// Number of lines whose send may start.
+    released: watch::Sender<u64>,
 }
 
 /// Handle to the background send task.
@@ -40,9 +43,13 @@ pub struct Sending {
 impl Sender {
     /// Creates a sender with its own producer.
     pub fn new(client: &Client, topic: &str, lines: Arc<Vec<Vec<u8>>>, rate: u32) -> anyhow::Result<Self> {
-        let producer = client.producer().timeout(SEND_TIMEOUT).build()?;
-        let progress =
-            Progress { started: Instant::now(), begun: AtomicU64::new(0), in_flight: AtomicUsize::new(0) };
+        let producer = client.producer().timeout(speed::bound(SEND_TIMEOUT)).build()?;
+        let progress = Progress {
+            started: Instant::now(),
+            begun: AtomicU64::new(0),
+            in_flight: AtomicUsize::new(0),
+            released: watch::Sender::new(u64::MAX),
+        };
         Ok(Self { producer, topic: topic.into(), lines, rate, progress: Arc::new(progress) })
     }
 
@@ -54,6 +61,17 @@ impl Sender {
     /// Returns the number of sends in flight.
     pub fn in_flight(&self) -> usize {
         self.progress.in_flight.load(Ordering::Relaxed)
+    }
+
+    /// Holds back the lines after the first `percent`.
+    pub(super) fn hold_at(&self, percent: u64) {
+        self.progress.released.send_replace(self.lines.len() as u64 * percent / 100);
+    }
+
+    /// Releases the first `percent` of the lines.
+    pub(super) fn release_to(&self, percent: u64) {
+        let lines = self.lines.len() as u64 * percent / 100;
+        self.progress.released.send_modify(|released| *released = lines.max(*released));
     }
 
     /// Starts sending in the background.
@@ -68,7 +86,9 @@ impl Sender {
         let step = Duration::from_secs(1) / self.rate;
         let began = Instant::now();
         let (mut due, mut running, mut sent) = (began, JoinSet::new(), Vec::with_capacity(self.lines.len()));
+        let mut released = self.progress.released.subscribe();
         for index in 0..self.lines.len() {
+            released.wait_for(|lines| *lines > index as u64).await?;
             // Do not burst to catch up after a stall. The slack allows for the timer resolution of 1 ms.
             due = due.max(Instant::now().checked_sub(Duration::from_millis(5)).unwrap_or(due));
             if due > Instant::now() {

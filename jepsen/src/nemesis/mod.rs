@@ -34,6 +34,9 @@ pub const POWER_CUT: &str = "power cut";
 /// Time for the cluster to recover from one fault, or to carry out one membership change.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Time that a fault waits for the leader that it targets.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Time for a process to stop after SIGSTOP.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -190,7 +193,7 @@ impl Nemesis {
         };
         let node = match target {
             Target::Leader | Target::NameLeader | Target::AtLeader => {
-                self.observer.leader_of_group(&group).await?.node
+                self.observer.wait_for_leader(&group, ELECTION_TIMEOUT).await.ok()?.node
             }
             Target::Random | Target::NameRandom => (*self.cluster.members(&group).choose(random)?).to_owned(),
             Target::Subset | Target::All => "all".to_owned(),

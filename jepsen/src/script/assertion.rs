@@ -9,8 +9,8 @@ use super::client::{Client, Outcome};
 use super::runner::{POLL_INTERVAL, RECOVERY_TIMEOUT, Runner, StepError, StepResult};
 use super::step::Service;
 use crate::rpc::admin::{self, QueueReader};
-use crate::setup;
 use crate::sys::rot;
+use crate::{setup, speed};
 
 /// Timeout of a `send`, `receive` or `ack` step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,6 +86,7 @@ impl Runner {
     }
 
     pub(super) async fn assert_acknowledged(&self, within: Duration) -> StepResult {
+        let within = speed::bound(within);
         let (mut client, begin) = (Client::new(&self.shared), Instant::now());
         for (node, _) in self.cluster.brokers.iter().cycle() {
             let sent = tokio::time::timeout(Duration::from_secs(4), client.send(node, false)).await;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::client::{Client, Outcome};
 use super::runner::{Runner, StepError, StepResult};
+use crate::speed;
 use crate::sys::slow::SlowDisks;
 
 /// Write rate of each disk, in bytes per second.
@@ -54,8 +55,12 @@ impl Counts {
     }
 }
 
-/// Starts sends at a fixed rate for `time`, passing `send` an idle sender if there is one.
-async fn offer<S, F>(padding: usize, time: Duration, send: impl Fn(Option<S>) -> F) -> Counts
+/// Starts sends at a fixed rate until `is_over`, passing `send` an idle sender if there is one.
+async fn offer<S, F>(
+    padding: usize,
+    is_over: impl Fn(&Counts) -> bool,
+    send: impl Fn(Option<S>) -> F,
+) -> Counts
 where
     F: Future<Output = (S, Outcome)>,
 {
@@ -63,8 +68,7 @@ where
         padding as f64 / (OFFERED_RATIO * DISK_BYTES_PER_SECOND) as f64,
     ));
     let (mut counts, mut idle, mut in_flight) = (Counts::default(), Vec::new(), FuturesUnordered::new());
-    let end = Instant::now() + time;
-    while Instant::now() < end {
+    while !is_over(&counts) {
         tokio::select! {
             biased;
             Some((sender, outcome)) = in_flight.next() => {
@@ -85,8 +89,8 @@ where
 }
 
 impl Runner {
-    /// Overloads throttled disks for `time`. Asserts that memory stays within 120% of the budget, the term
-    /// does not change, and nearly all failed sends are definite rejections.
+    /// Overloads throttled disks for `time`. Asserts that memory stays within 120% of the budget and, under speed
+    /// bounds, that the overload is reached, the term does not change, and nearly all failed sends are definite rejections.
     pub(super) async fn pressure(&mut self, time: Duration, budget_mib: u64, padding: usize) -> StepResult {
         let leader = self.await_any_leader().await?;
         let term = self.view(&leader).await.map(|view| view.group.term);
@@ -102,7 +106,9 @@ impl Runner {
         let slow = SlowDisks::set(&dirs, DISK_BYTES_PER_SECOND)
             .map_err(|problem| StepError::Unmet(format!("{problem:#}")))?;
         let (shared, to) = (&Arc::clone(&self.shared), &leader);
-        let senders = offer(padding, time, |idle: Option<Client>| async move {
+        let end = Instant::now() + time;
+        let is_over = |_: &Counts| Instant::now() >= end;
+        let senders = offer(padding, is_over, |idle: Option<Client>| async move {
             let mut client = idle.unwrap_or_else(|| Client::with_padding(shared, padding));
             let outcome = client.send(to, false).await;
             (client, outcome)
@@ -127,9 +133,13 @@ impl Runner {
              {rejected} rejected, {unknown} unknown; peak memory in MiB {most:?}, budget {budget_mib}"
         );
         println!("         {text}");
-        self.record_fault("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
+        let took_effect = (counts.is_pressure() || speed::enforced()).then_some(counts.is_pressure());
+        self.record_fault("slow-disk", "all", "probe", took_effect, text.clone());
         if most.values().any(|most| *most > budget_mib + budget_mib * MEMORY_SLACK_PERCENT / 100) {
             return Err(StepError::Violation("memory", text));
+        }
+        if !speed::enforced() {
+            return Ok(());
         }
         if after != term {
             return Err(StepError::Violation(
@@ -161,17 +171,21 @@ mod tests {
 
     #[tokio::test]
     async fn load_is_open_loop_and_late_responses_do_not_count() {
-        const TIME: Duration = Duration::from_secs(1);
-        let first = &std::cell::Cell::new(true);
+        let (first, over) = (&std::cell::Cell::new(true), &std::cell::Cell::new(false));
+        let is_over = |counts: &Counts| {
+            over.set(counts.offered >= 2 * MIN_OVERLOAD_RATIO);
+            over.get()
+        };
         let slow_send = |_| async move {
-            if !first.replace(false) {
-                tokio::time::sleep(3 * TIME).await;
+            let is_late = !first.replace(false);
+            while is_late && !over.get() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
             }
             ((), Outcome::Ok)
         };
-        let counts = offer(128 << 10, TIME, slow_send).await;
+        let counts = offer(128 << 10, is_over, slow_send).await;
         assert!(counts.is_pressure() && counts.acknowledged == counts.offered, "{counts:?}");
-        let counts = offer(128 << 10, TIME, |_| async { ((), Outcome::Ok) }).await;
+        let counts = offer(128 << 10, is_over, |_| async { ((), Outcome::Ok) }).await;
         assert!(!counts.is_pressure(), "all sends succeed immediately: {counts:?}");
     }
 

@@ -10,6 +10,7 @@ use rand::Rng;
 
 use super::client::{Connection, Route, WorkloadClient};
 use super::driver::{Context, DRAIN_TIMEOUT, Driver, FINAL_OPERATIONS, PROBE_PROCESS, QUEUES};
+use super::streak::Streak;
 use super::workers::{Worker, Workers};
 use super::{Workload, log, scanned};
 use crate::body;
@@ -58,14 +59,14 @@ impl Driver for Dedup {
     async fn finish(&mut self, context: &Context) -> anyhow::Result<()> {
         join_all(self.stopped.iter_mut().map(Producer::flush)).await;
         let mut producer = Producer::new(context, PROBE_PROCESS, Style::Native);
-        let mut acknowledged = 0;
-        for _ in 0..FINAL_OPERATIONS {
+        let mut streak = Streak::new(FINAL_OPERATIONS);
+        while streak.needs_more() {
             let message = producer.new_message();
-            acknowledged += u64::from(producer.attempt(message).await);
+            streak.record(producer.attempt(message).await);
         }
         producer.flush().await;
         scanned::scan(context, &log::Plan::new(context, 0)).await;
-        context.expect_acknowledged(acknowledged, "sends");
+        context.expect_acknowledged(streak.acknowledged(), "sends");
         Ok(())
     }
 }

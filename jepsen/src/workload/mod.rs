@@ -12,6 +12,7 @@ pub mod queue;
 mod received;
 mod retain;
 mod scanned;
+mod streak;
 mod topic;
 mod workers;
 
@@ -89,3 +90,6 @@ impl clap::ValueEnum for Workload {
         Some(PossibleValue::new(self.name).help(self.help))
     }
 }
+
+#[doc(hidden)]
+pub use self::pending as held;

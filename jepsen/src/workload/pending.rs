@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 
 use super::client::{Route, WorkloadClient};
 use super::log;
+use super::streak::Streak;
 use crate::body;
 use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
@@ -331,16 +332,19 @@ impl Load {
     /// Sends `count` messages that become visible within about a second. Returns how many were acknowledged.
     pub async fn probe(&self, count: u64, first_process: u64) -> u64 {
         let mut worker = Worker::new(&self.shared, "probe", 0, (first_process, 1));
-        let mut acknowledged = 0;
-        for _ in 0..count {
-            let Some((mid, handle)) = worker.hold(1_000, false).await else { continue };
+        let mut streak = Streak::new(count);
+        while streak.needs_more() {
+            let Some((mid, handle)) = worker.hold(1_000, false).await else {
+                streak.record(false);
+                continue;
+            };
             worker.follow_ups.clear();
-            acknowledged += u64::from(match self.shared.plan.kind {
+            streak.record(match self.shared.plan.kind {
                 PendingKind::Delay => true,
                 PendingKind::Transaction => worker.perform(&mid, &handle, Action::End { commit: true }).await,
             });
         }
-        acknowledged
+        streak.acknowledged()
     }
 
     /// Waits until all delayed messages are due and checks have stopped. Returns `false` after `limit`.
@@ -370,3 +374,6 @@ impl Load {
         Ok(())
     }
 }
+
+#[doc(hidden)]
+pub use self::PendingKind as What;

@@ -11,6 +11,7 @@ use rand::Rng;
 use tokio::task::JoinSet;
 
 use super::client::{Route, WorkloadClient};
+use super::streak::Streak;
 use crate::body;
 use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
@@ -340,6 +341,8 @@ impl Worker {
                     Reaction::Crash => self.client.renew(),
                     Reaction::Ignore => {}
                 }
+                // A consumer that is busy with a batch does not poll, so its group is not known to be quiet.
+                self.shared.newest[group].store(self.shared.elapsed_ms(), Ordering::Relaxed);
             }
             self.crash_sometimes(&mut started);
         }
@@ -393,7 +396,7 @@ impl Load {
                 .shared
                 .newest
                 .iter()
-                .all(|newest| now.saturating_sub(newest.load(Ordering::Relaxed)) > quiet)
+                .all(|newest| now.saturating_sub(began.max(newest.load(Ordering::Relaxed))) > quiet)
             {
                 return true;
             }
@@ -404,11 +407,11 @@ impl Load {
     /// Sends `count` messages sequentially during the drain. Returns how many were acknowledged.
     pub async fn send(&self, count: u64, first_process: u64) -> u64 {
         let mut worker = Worker::new(&self.shared, "probe", 0, first_process);
-        let mut acknowledged = 0;
-        for _ in 0..count {
-            acknowledged += u64::from(worker.send(false).await);
+        let mut streak = Streak::new(count);
+        while streak.needs_more() {
+            streak.record(worker.send(false).await);
         }
-        acknowledged
+        streak.acknowledged()
     }
 
     /// Stops all workers after their current operation.

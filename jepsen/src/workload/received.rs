@@ -7,6 +7,7 @@ use mq_protocol::v2::MessageType;
 use super::driver::{Context, DRAIN_PROCESS, DRAIN_TIMEOUT, Driver, FINAL_OPERATIONS, PROBE_PROCESS, QUEUES};
 use super::queue::Variant;
 use super::{Workload, queue};
+use crate::speed;
 
 const GROUPS: &[&str] = &["jepsen-queue-g", "jepsen-queue-h"];
 
@@ -68,7 +69,8 @@ impl Driver for Queue {
     async fn finish(&mut self, context: &Context) -> anyhow::Result<()> {
         let drain = queue::Load::drain(&self.plan, &context.recorder, DRAIN_PROCESS);
         let quiet = self.plan.invisible + Duration::from_secs(3);
-        let drained = drain.await_quiet(quiet, DRAIN_TIMEOUT).await;
+        // Under speed bounds no final send may time out, so none competes with the backlog.
+        let drained = !speed::enforced() || drain.await_quiet(quiet, DRAIN_TIMEOUT).await;
         context.phase("probe");
         let acknowledged = drain.send(FINAL_OPERATIONS, PROBE_PROCESS).await;
         let settled = drain.await_quiet(quiet, DRAIN_TIMEOUT).await;

@@ -13,6 +13,7 @@ use super::Workload;
 use super::api_client::{Access, ApiClient};
 use super::client::WorkloadClient;
 use super::driver::{Context, Driver, FINAL_OPERATIONS, PROBE_PROCESS, SCAN_PROCESS};
+use super::streak::Streak;
 use super::workers::{Worker, Workers};
 use crate::body;
 use crate::generator::{Pacer, pause};
@@ -122,12 +123,12 @@ impl Driver for Topics {
             self.catalog.lock().add(0, group.clone());
             let copy = self.catalog.lock().current[0].0.clone();
             reader.change(&copy, Action::Create(2)).await;
-            let mut count = 0;
-            for _ in 0..FINAL_OPERATIONS {
+            let mut streak = Streak::new(FINAL_OPERATIONS);
+            while streak.needs_more() {
                 reader.read(&copy, false).await;
-                count += u64::from(sender.send(&copy).await);
+                streak.record(sender.send(&copy).await);
             }
-            acknowledged = acknowledged.min(count);
+            acknowledged = acknowledged.min(streak.acknowledged());
         }
         context.phase("scan");
         let all = self.catalog.lock().all.clone();

@@ -13,6 +13,7 @@ use std::time::Instant;
 use tokio::task::JoinSet;
 
 use super::client::{Route, WorkloadClient};
+use super::streak::Streak;
 use crate::generator::ProcessNumber;
 use crate::history::Recorder;
 use crate::rpc::Target;
@@ -186,13 +187,16 @@ pub async fn probe(plan: &Plan, recorder: &Recorder, first_process: u64, count: 
     });
     let mut sender = Sender::new(&shared, shared.client("probe", 0, first_process));
     let mut reader = Reader::new(&shared, shared.client("probe", 1, first_process), 0);
-    let mut acknowledged = 0;
-    for (_, queue) in (0..count).zip(plan.queue_numbers().into_iter().cycle()) {
-        acknowledged += u64::from(sender.send().await);
+    let mut streak = Streak::new(count);
+    for queue in plan.queue_numbers().into_iter().cycle() {
+        if !streak.needs_more() {
+            break;
+        }
+        streak.record(sender.send().await);
         reader.pull(queue, false).await;
         reader.query_offsets_once().await;
     }
-    acknowledged
+    streak.acknowledged()
 }
 
 /// Scans every queue through each member as leader, then from each replica. Uses two process numbers per
@@ -210,3 +214,6 @@ pub async fn scan_all(plan: &Plan, recorder: &Recorder, first_process: u64) -> V
     }
     missing
 }
+
+#[doc(hidden)]
+pub use self::TRANSFER_TIMEOUT as LEAD_LIMIT;

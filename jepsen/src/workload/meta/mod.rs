@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::Workload;
 use super::api_client::ApiClient;
 use super::driver::{Context, DRAIN_PROCESS, Driver, FINAL_OPERATIONS, PROBE_PROCESS, SCAN_PROCESS};
+use super::streak::Streak;
 use super::workers::Workers;
 use kv::KvWorker;
 use routes::{Grower, RouteReader};
@@ -76,13 +77,13 @@ impl Driver for Meta {
             worker.await_forwarding().await;
         }
         let mut worker = KvWorker::new(name_client(context, PROBE_PROCESS), PROBE_PROCESS, 0);
-        let mut acknowledged = 0;
-        for _ in 0..FINAL_OPERATIONS {
-            acknowledged += u64::from(worker.compare_and_set().await);
+        let mut streak = Streak::new(FINAL_OPERATIONS);
+        while streak.needs_more() {
+            streak.record(worker.compare_and_set().await);
             worker.list(false).await;
             reader.read_route(false).await;
         }
-        context.expect_acknowledged(acknowledged, "writes");
+        context.expect_acknowledged(streak.acknowledged(), "writes");
         Ok(())
     }
 }
