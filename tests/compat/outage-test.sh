@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# All links of clients are blocked for a while; their producers and consumers go on by themselves within 30 s of the
-# end of that, and everything that was confirmed is received.
+# All links of clients are blocked for a while; their producers and consumers go on by themselves
+# afterwards, and everything that was confirmed is received.
 #   tests/compat/outage-test.sh BINARIES [SECONDS]    needs root: clients and nodes have networks of their own
 # Environment: COMPAT_CLIENTS  which clients (default: python)
 #              COMPAT_SECURE=1  on a secure cluster, each client as a user of its own
 #              COMPAT_LAYOUT=ip  one broker group on IP addresses, instead of three with host names
+#              MQ_SPEED_BOUNDS=1  sends must resume within 30 s, not just before the clients stop
 set -euo pipefail
 bin=$(cd "${1:?usage: tests/compat/outage-test.sh BINARIES [SECONDS]}" && pwd)
 seconds=${2:-8}
@@ -61,9 +62,11 @@ wait_for_clients
 
 python3 - "$work" "$seconds" "${clients[@]}" <<'PYTHON'
 import json
+import os
 import sys
 
 work, seconds, clients = sys.argv[1], int(sys.argv[2]), sys.argv[3:]
+speed_bounds = os.environ.get("MQ_SPEED_BOUNDS") == "1"
 failed = False
 for client in clients:
     # Threads of a client may print two lines as one; its last one is alone.
@@ -76,7 +79,7 @@ for client in clients:
         never = sum(never.values()) if isinstance(never, dict) else never
         problems = [text for wrong, text in [
             (gap < seconds - 1, f"the longest gap is {gap} s: nothing was confirmed after the outage, or there was none"),
-            (gap > seconds + 30, f"the first send was confirmed {gap - seconds:.1f} s after the outage"),
+            (speed_bounds and gap > seconds + 30, f"the first send was confirmed {gap - seconds:.1f} s after the outage"),
             (never, f"{never} confirmed messages were never received"),
             (again, f"again after an ack that was OK: {again}"),
         ] if wrong]

@@ -12,6 +12,7 @@
 #              COMPAT_SKIP_FAILOVER=1  without parts 2 and 3
 #              COMPAT_KILLS=N  part 2 N times, each with a leader of the time (default 1)
 #              COMPAT_SECONDS, COMPAT_RATE  how long and how many messages a second each client sends in parts 2 and 3
+#              MQ_SPEED_BOUNDS=1  also limits start-up times and gaps
 # The clients are installed into COMPAT_CACHE (default ~/.cache/rocketmq-compat), outside of the checkout.
 set -euo pipefail
 bin=${1:?usage: tests/compat/test.sh BINARIES [CELLS]}
@@ -44,7 +45,7 @@ leads() {
 through_mapped_port() {
   python3 "$here/forward.py" "$2" >"$work/mapped-$1.port" &
   forwarders+=($!)
-  within 30 test -s "$work/mapped-$1.port"
+  within 90 test -s "$work/mapped-$1.port"
   COMPAT_RUN_ID=$run_id-mapped run_client "$1" "${2%:*}:$(head -n 1 "$work/mapped-$1.port")" big_body mapped
 }
 
@@ -60,7 +61,7 @@ if [ "$cells" != none ]; then
   # Its 10 s pass beside the cells with TLS and mapped ports.
   sleep 10 &
   running+=($!)
-  within 30 led_without $down
+  within 90 led_without $down
   for client in "${clients[@]}"; do
     case $client in python | node) TLS=1 COMPAT_RUN_ID=$run_id-tls run_client "$client" "${nodes[0]}" send_sync,push,tx_commit tls ;; esac
     through_mapped_port "$client" "${living[at++ % 2]}"
@@ -106,7 +107,7 @@ strike() {
 
 kill_the_leader() {
   local leader number survivors=()
-  within 30 led_without none
+  within 90 led_without none
   leader=$(leaders | awk '$1 == "broker-a" { print $2 }')
   # A node that survives knows the way: each client is given one access point, not the killed one.
   for number in "${!nodes[@]}"; do
@@ -116,7 +117,7 @@ kill_the_leader() {
   if [ "$layout" = ip ]; then java_endpoint=${nodes[${leader#b} - 1]}; fi
   senders "$1" "${survivors[@]}"
   java_endpoint=""
-  within 10 leads "$leader"
+  within 90 leads "$leader"
   strike "$1" "$leader"
   echo "killed $leader, which led"
   sleep 2

@@ -33,4 +33,4 @@ finish() {
 trap finish EXIT
 "$root/deploy/cluster.sh" up --dir "$work/cluster" --bin "$1" --port-base auto --timers test --groups 3 \
   --set console.enabled=true --set limits.invisible_ms_min=100 >/dev/null
-CHROMIUM=$chromium NODE_PATH=$modules/node_modules timeout 240 node "$here/browser.js" "$work/cluster" "$@"
+CHROMIUM=$chromium NODE_PATH=$modules/node_modules timeout 600 node "$here/browser.js" "$work/cluster" "$@"

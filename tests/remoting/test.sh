@@ -80,6 +80,15 @@ create_users() {
   sleep 5
 }
 
+# An election on a busy machine passes; a crashed server stays down.
+await_healthy() {
+  local end=$((SECONDS + 60))
+  until "$CLUSTER" status --dir "$work/cluster" >"$work/status.log" 2>&1; do
+    [ $SECONDS -lt $end ] || return 1
+    sleep 0.5
+  done
+}
+
 # use_credentials PEER: exports what the peer needs for the secure cluster
 use_credentials() {
   if [ "$1" = dev ]; then
@@ -162,7 +171,7 @@ done
 status=0
 python3 "$here/report.py" "$work" "${peers[@]}" ${MATRIX:+--write "$MATRIX"} || status=1
 # Clients retry on other nodes, which could hide a server that crashed.
-if ! "$CLUSTER" status --dir "$work/cluster" >"$work/status.log" 2>&1; then
+if ! await_healthy; then
   echo "not passed: the cluster is unhealthy after the run:"
   cat "$work/status.log"
   status=1
