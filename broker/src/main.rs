@@ -27,7 +27,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// RaftMQ broker: stores and replicates messages for RocketMQ clients.
 #[derive(Debug, Parser)]
-#[command(name = "mqbroker", version, args_conflicts_with_subcommands = true)]
+#[command(name = "mqbroker", version = mq_runtime::version!(), args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,

@@ -7,7 +7,7 @@ resources: [namespace.yaml, namesrv.yaml, broker.yaml]
 
 images:
   # Set newName to the image in your registry.
-  - { name: raftmq, newName: raftmq, newTag: 0.1.0 }
+  - { name: raftmq, newName: raftmq, newTag: 0.1.2 }
 
 # With stable names, running pods receive renewed certificates.
 generatorOptions:

@@ -12,7 +12,7 @@ use mq_jepsen::{gaps, run, soak};
 use crate::commands::{LedgerArgs, ListKind};
 
 #[derive(Parser)]
-#[command(name = "mqjepsen", version, about = "Jepsen-style fault tests for RaftMQ")]
+#[command(name = "mqjepsen", version = mq_runtime::version!(), about = "Jepsen-style fault tests for RaftMQ")]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,

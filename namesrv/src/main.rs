@@ -24,7 +24,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// RaftMQ name server: a replicated registry of broker groups and topic routes.
 #[derive(Debug, Parser)]
-#[command(name = "mqnamesrv", version, args_conflicts_with_subcommands = true)]
+#[command(name = "mqnamesrv", version = mq_runtime::version!(), args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,

@@ -16,6 +16,9 @@ pub mod tasks;
 
 #[cfg(feature = "completions")]
 pub mod completions;
+#[doc(hidden)]
+#[cfg(feature = "completions")]
+pub mod version;
 
 #[cfg(feature = "server")]
 pub mod admin_http;

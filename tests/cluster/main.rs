@@ -28,6 +28,7 @@ mod setup_script;
 mod skips;
 mod tokens;
 mod upgrade;
+mod version;
 
 use mq_tests::{Cluster, CommandExt};
 

@@ -59,7 +59,7 @@ use options::GlobalOptions;
 /// Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 unavailable or no leader, 5 rejected, 10
 /// reachable but unhealthy.
 #[derive(Debug, Parser)]
-#[command(name = "mqadmin", version, propagate_version = true)]
+#[command(name = "mqadmin", version = mq_runtime::version!(), propagate_version = true)]
 struct Cli {
     #[command(flatten)]
     options: GlobalOptions,
