@@ -5,26 +5,27 @@ SHELL := bash
 WITH_ENV := . deploy/build-env.sh &&
 
 FILE ?= Cargo.lock
-STAGES ?= all
 PREFIX ?= /usr/local
 
-.PHONY: help setup setup-build build release programs dist install demo test check fix long matrices bench down
+.PHONY: help setup setup-build build release programs dist install demo test test-all check fix long matrices bench down
 
 # Link-time optimisation takes minutes per binary.
-demo test matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
+test test-all matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
 
 help:
 	@echo "make demo [FILE=...]    three name servers, three brokers: send every line, kill leaders, receive, compare"
 	@echo "make release            optimised binaries (make build: debug binaries)"
 	@echo "make dist               a tarball and a Debian package in dist/"
 	@echo "make install [PREFIX=]  installs the programs, systemd units and completions (default: /usr/local)"
-	@echo "make test [STAGES=...]  everything that CI runs (stages: $$(bash .ci/stages --list))"
+	@echo "make test               the Rust tests, the cluster tests and a short fault run; needs no root"
+	@echo "make test-all           everything that CI runs: also linters, official clients, packages and sandboxed faults"
+	@echo "make test STAGES=...    only these stages: $$(bash .ci/stages --list)"
 	@echo "make check              formatting, linters, documentation and Rust tests"
 	@echo "make fix                formats the code and applies clippy's fixes"
 	@echo "make long               long-running tests; resumes after an interruption"
 	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
 	@echo "make bench [ARGS=...]   measures RaftMQ beside NATS, RocketMQ and Kafka (options: bench/README.md)"
-	@echo "make setup              installs the test dependencies, or lists the missing ones"
+	@echo "make setup              installs the dependencies of 'make test-all', or lists the missing ones"
 	@echo "make down               stops the clusters that 'make demo' or deploy/cluster.sh started here"
 
 setup:
@@ -33,8 +34,9 @@ setup:
 setup-build:
 	@bash deploy/setup.sh --build
 
+# With an example, cargo selects the same features as for the tests, which then reuse every library.
 build: setup-build
-	@$(WITH_ENV) cargo build --workspace --bins --examples --locked
+	@$(WITH_ENV) cargo build --workspace --bins --example quickstart --locked
 
 release: setup-build
 	@$(WITH_ENV) cargo build --release --workspace --bins --locked
@@ -55,20 +57,24 @@ install: programs
 demo:
 	@[ -r "$(FILE)" ] && [ ! -d "$(FILE)" ] || { echo "error: $(FILE) is not a readable file" >&2; exit 2; }
 	@[ -s "$(FILE)" ] || [ ! -f "$(FILE)" ] || { echo "error: $(FILE) is empty; the demo needs at least one line" >&2; exit 2; }
-	@$(MAKE) --no-print-directory release
-	@$(WITH_ENV) bash deploy/cluster.sh demo "$(FILE)" --bin "$$CARGO_TARGET_DIR/release" $(DEMO_ARGS)
+	@$(MAKE) --no-print-directory build
+	@$(WITH_ENV) bash deploy/cluster.sh demo "$(FILE)" --bin "$$CARGO_TARGET_DIR/debug" $(DEMO_ARGS)
 
-test: setup
-	@bash .ci/stages $(STAGES)
+# .ci/stages runs the setup that its stages need.
+test:
+	@bash .ci/stages $(or $(STAGES),basic)
 
-check: setup
+test-all:
+	@bash .ci/stages $(or $(STAGES),all)
+
+check:
 	@bash .ci/stages fmt lint clippy doc unit
 
 fix: setup-build
 	cargo fmt --all
 	$(WITH_ENV) cargo clippy --workspace --all-targets --features mq-bench/mqbench --fix --allow-dirty --allow-staged -- -D warnings
 
-long: setup
+long:
 	@bash .ci/stages long
 
 matrices: setup release

@@ -7,10 +7,12 @@ RAFTMQ_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq
 RAFTMQ_LOCKS=$(dirname "${BASH_SOURCE[0]}")/conda
 RAFTMQ_ROCKSDB=$RAFTMQ_CACHE/rocksdb-$(awk '$1 == "rocksdb" { print $2 }' "$RAFTMQ_LOCKS/rocksdb.lock")
 RAFTMQ_NEXTEST=$RAFTMQ_CACHE/cargo-nextest-$(awk '$1 == "cargo-nextest" { print $2 }' "$RAFTMQ_LOCKS/cargo-nextest.lock")
-export RAFTMQ_RUFF=$RAFTMQ_CACHE/ruff-0.17.5
+RAFTMQ_DENY=$RAFTMQ_CACHE/cargo-deny-$(awk '$1 == "cargo-deny" { print $2 }' "$RAFTMQ_LOCKS/cargo-deny.lock")
+RAFTMQ_SEMVER_CHECKS=$RAFTMQ_CACHE/cargo-semver-checks-0.51.0
+export RAFTMQ_LINTERS=$RAFTMQ_CACHE/linters
 export RAFTMQ_CONTAINER_TOOLS=$RAFTMQ_CACHE/container-tools
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$RAFTMQ_CACHE/target}
-[[ :$PATH: == *":$RAFTMQ_NEXTEST/bin:"* ]] || export PATH=$RAFTMQ_NEXTEST/bin:$PATH
+[[ :$PATH: == *":$RAFTMQ_NEXTEST/bin:"* ]] || export PATH=$RAFTMQ_NEXTEST/bin:$RAFTMQ_DENY/bin:$RAFTMQ_SEMVER_CHECKS/bin:$PATH
 
 # Accepts the same values as the build script of librocksdb-sys.
 rocksdb_source_requested() { [[ ${ROCKSDB_COMPILE:-} =~ ^(1|[Tt][Rr][Uu][Ee])$ ]]; }

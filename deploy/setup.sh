@@ -1,17 +1,19 @@
 #!/usr/bin/env bash
 # Installs what the build and the tests need. Debian packages are installed only as root; otherwise the command is printed.
-#   deploy/setup.sh [--build | --dist] [--check]
-# --build: only what the build and the demo need     --dist: that and the packaging tools     --check: never installs
+#   deploy/setup.sh [--build | --test | --dist] [--check]
+# By default, everything that `make test-all` needs.     --build: only what the build and the demo need
+# --test: that and the test runner     --dist: that and the packaging tools     --check: never installs
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-check_only=false build_only=false packaging=true
+check_only=false build_only=false packaging=true test_runner=true
 for argument in "$@"; do
   case $argument in
     --check) check_only=true ;;
-    --build) build_only=true packaging=false ;;
-    --dist) build_only=true ;;
-    *) echo "error: unknown argument '$argument'; usage: deploy/setup.sh [--build | --dist] [--check]" >&2; exit 2 ;;
+    --build) build_only=true packaging=false test_runner=false ;;
+    --test) build_only=true packaging=false ;;
+    --dist) build_only=true test_runner=false ;;
+    *) echo "error: unknown argument '$argument'; usage: deploy/setup.sh [--build | --test | --dist] [--check]" >&2; exit 2 ;;
   esac
 done
 . deploy/build-env.sh
@@ -77,7 +79,7 @@ find_test_packages() {
   compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || need libfaketime
   have chromium || have chromium-browser || need chromium
   # The official clients. Debian's Go is too old for the Go client.
-  have go || fail "no go; the tests need Go 1.26 or newer, from https://go.dev/dl"
+  have go || fail "no go; make test-all needs Go 1.26 or newer, from https://go.dev/dl"
   have node || need nodejs
   have npm || need npm
   have javac || need default-jdk-headless
@@ -126,20 +128,37 @@ set_up_prometheus() {
   rm -r "$work"
 }
 
+# set_up_cargo_tool NAME PREFIX: installs the prebuilt package if one is pinned and available, and otherwise compiles it
+set_up_cargo_tool() {
+  local name=$1 prefix=$2
+  # .crates.toml is the mark of `cargo install`.
+  if cmp -s "$RAFTMQ_LOCKS/$name.lock" "$prefix/verified.lock" || [ -s "$prefix/.crates.toml" ]; then return; fi
+  if $check_only; then fail "$name is missing; run make setup"; fi
+  if [ -e "$RAFTMQ_LOCKS/$name.lock" ] && install_prebuilt "$name" "$prefix"; then return; fi
+  echo "setup    compiling $name (a few minutes, once)"
+  env -u CARGO_TARGET_DIR CARGO_INCREMENTAL=0 cargo install "$name" --quiet --locked --version "${prefix##*-}" --root "$prefix" \
+    --config 'profile.quick.inherits="release"' --config profile.quick.opt-level=0 --config 'profile.quick.lto="off"' \
+    --config profile.quick.debug=false --profile quick
+}
+
+set_up_linters() {
+  local pins
+  pins=$(cat .ci/linters/{requirements.txt,package-lock.json} | sha256sum)
+  [ "$(cat "$RAFTMQ_LINTERS/installed" 2>/dev/null)" != "$pins" ] || return 0
+  if $check_only; then fail "the linters are missing; run make setup"; fi
+  echo "setup    installing ruff, mypy, ESLint and TypeScript"
+  python3 -m venv "$RAFTMQ_LINTERS"
+  "$RAFTMQ_LINTERS/bin/pip" install --quiet --disable-pip-version-check --requirement .ci/linters/requirements.txt
+  cp .ci/linters/package{,-lock}.json "$RAFTMQ_LINTERS"
+  (cd "$RAFTMQ_LINTERS" && npm ci --ignore-scripts --no-audit --no-fund --loglevel error >/dev/null)
+  echo "$pins" >"$RAFTMQ_LINTERS/installed"
+}
+
 set_up_test_tools() {
   set_up_prometheus
-  # .crates.toml is the mark of `cargo install`.
-  if ! cmp -s "$RAFTMQ_LOCKS/cargo-nextest.lock" "$RAFTMQ_NEXTEST/verified.lock" && [ ! -s "$RAFTMQ_NEXTEST/.crates.toml" ]; then
-    if $check_only; then fail "cargo-nextest is missing; run make setup"; fi
-    install_prebuilt cargo-nextest "$RAFTMQ_NEXTEST" ||
-      cargo install cargo-nextest --locked --version "${RAFTMQ_NEXTEST##*-}" --root "$RAFTMQ_NEXTEST"
-  fi
-  if [ ! -x "$RAFTMQ_RUFF/bin/ruff" ]; then
-    if $check_only; then fail "ruff is missing; run make setup"; fi
-    echo "setup    installing ruff"
-    python3 -m venv "$RAFTMQ_RUFF"
-    "$RAFTMQ_RUFF/bin/pip" install --quiet --disable-pip-version-check "ruff==${RAFTMQ_RUFF##*-}"
-  fi
+  set_up_linters
+  set_up_cargo_tool cargo-deny "$RAFTMQ_DENY"
+  set_up_cargo_tool cargo-semver-checks "$RAFTMQ_SEMVER_CHECKS"
   if $check_only; then tests/package/install-tools.sh --check; else tests/package/install-tools.sh; fi
 }
 
@@ -151,5 +170,6 @@ if $packaging; then find_packaging_packages; fi
 $build_only || find_test_packages
 install_missing
 set_up_rocksdb
+if $test_runner; then set_up_cargo_tool cargo-nextest "$RAFTMQ_NEXTEST"; fi
 $build_only || set_up_test_tools
 echo "setup    g++ $(g++ -dumpversion)  rust $rust  RocksDB $rocksdb   ok"

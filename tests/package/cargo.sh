@@ -11,7 +11,7 @@ build() (
   CARGO_TARGET_DIR=$(mktemp -d)
   trap 'rm -rf "$CARGO_TARGET_DIR"' EXIT
   export CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0
-  cargo package --workspace --locked --allow-dirty
+  cargo package --workspace --exclude mq-tests --locked --allow-dirty
   cd /
   cargo install --git "file://$top" --rev "$(git -C "$top" rev-parse HEAD)" --locked --force --root "$installed" \
     --debug --config 'profile.dev.package."*".opt-level=0' mq-broker mq-namesrv mq-client
