@@ -66,7 +66,7 @@ pub(crate) struct BrokerGroup {
 struct State {
     members: Vec<Member>,
     leader: Option<Leader>,
-    suspect: Option<(Leader, Instant)>,
+    suspect: Option<(Leader, tokio::time::Instant)>,
     /// Any topic of the group, for probing members by route query on their client port.
     topic: Option<v2::Resource>,
 }
@@ -140,7 +140,7 @@ impl BrokerGroup {
         if state.leader.as_ref().is_some_and(|leader| leader.address == address)
             && let Some(leader) = state.leader.take()
         {
-            state.suspect = Some((leader, Instant::now()));
+            state.suspect = Some((leader, tokio::time::Instant::now()));
         }
     }
 

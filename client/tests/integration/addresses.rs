@@ -1,11 +1,13 @@
 //! Advertised addresses that do not work from where the client stands, and large responses.
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mq_client::{BODY_BYTES_MAX, Client, FilterExpression, Message};
 use mq_protocol::cluster::{FindMessagesRequest, PutTopicRequest, ReadQueueRequest};
+use tokio::time::Instant;
 
+use crate::mock::clock::simulate_time;
 use crate::mock::messaging::ReceiveStep;
 use crate::mock::{MockCluster, TOPIC, reserve_port};
 
@@ -41,6 +43,7 @@ async fn use_through_a_follower(advertised: String) {
 
 #[tokio::test]
 async fn closed_or_silent_addresses_are_bypassed() {
+    simulate_time();
     let socket = reserve_port();
     let address = socket.local_addr().expect("bound").to_string();
     use_through_a_follower(address.clone()).await;
@@ -50,6 +53,7 @@ async fn closed_or_silent_addresses_are_bypassed() {
 
 #[tokio::test]
 async fn status_of_unreachable_members_is_relayed() {
+    simulate_time();
     let mock = MockCluster::start();
     let silent = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let addresses = silent.iter().map(|listener| listener.local_addr().expect("bound").to_string());
@@ -63,6 +67,7 @@ async fn status_of_unreachable_members_is_relayed() {
 
 #[tokio::test]
 async fn another_cluster_at_the_advertised_address_is_left_alone() {
+    simulate_time();
     let other = MockCluster::with_nodes(1);
     other.state.lock().receive.push_back(ReceiveStep::Messages(vec!["foreign"]));
     use_through_a_follower(other.address(0)).await;
@@ -72,6 +77,7 @@ async fn another_cluster_at_the_advertised_address_is_left_alone() {
 
 #[tokio::test]
 async fn follower_forwards_when_all_members_advertise_its_address() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.state.lock().advertised = vec![mock.address(1); 3];
     let producer = client_of(&mock, 1).producer().build().expect("valid settings");
@@ -81,6 +87,7 @@ async fn follower_forwards_when_all_members_advertise_its_address() {
 
 #[tokio::test]
 async fn reachable_leader_is_used_directly() {
+    simulate_time();
     let mock = MockCluster::start();
     let (producer, started) =
         (client_of(&mock, 1).producer().build().expect("valid settings"), Instant::now());
@@ -92,6 +99,7 @@ async fn reachable_leader_is_used_directly() {
 
 #[tokio::test]
 async fn next_broker_forwards_when_one_fails() {
+    simulate_time();
     let mut mock = MockCluster::start();
     mock.state.lock().advertised = vec![mock.address(0); 3];
     mock.kill(0);

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use mq_client::{FilterExpression, Message, NotStored, Producer, ReceiveError, SendError, SimpleConsumer};
+use tokio::time::Instant;
 
+use crate::mock::clock::simulate_time;
 use crate::mock::layout::{MockGroups, NAMES, placed};
 use crate::mock::messaging::ReceiveStep;
 use crate::mock::{Step, TOPIC};
@@ -52,6 +54,7 @@ fn key_in_first_group() -> String {
 
 #[tokio::test]
 async fn message_groups_follow_the_placement_header() {
+    simulate_time();
     for placement in [&NAMES[1..], &[]] {
         let mock = MockGroups::start();
         mock.layout.lock().placement = placement.to_vec();
@@ -66,6 +69,7 @@ async fn message_groups_follow_the_placement_header() {
 
 #[tokio::test]
 async fn message_group_stays_with_a_closed_missing_or_unavailable_broker_group() {
+    simulate_time();
     let message = || Message::new(TOPIC, "0").message_group(key_in_first_group());
     let mock = MockGroups::start();
     mock.layout.lock().copies[0].write_queues = 0;
@@ -82,6 +86,7 @@ async fn message_group_stays_with_a_closed_missing_or_unavailable_broker_group()
 
 #[tokio::test]
 async fn message_group_follows_a_new_placement_in_order() {
+    simulate_time();
     let mock = MockGroups::start();
     mock.layout.lock().placement = NAMES.to_vec();
     let (producer, key) = (producer(&mock), key_in_first_group());
@@ -110,6 +115,7 @@ async fn message_group_follows_a_new_placement_in_order() {
 
 #[tokio::test]
 async fn draining_and_deleting_copies_fails_no_send() {
+    simulate_time();
     for preserve_order in [false, true] {
         let mock = MockGroups::start();
         let producer =
@@ -131,6 +137,7 @@ fn assert_each_log_is_in_order(mock: &MockGroups) {
 
 #[tokio::test]
 async fn preserved_order_survives_a_drain_and_an_outage() {
+    simulate_time();
     for outage in [false, true] {
         let mock = MockGroups::start();
         let producer = mock.client().producer().preserve_order(true).build().expect("valid settings");
@@ -155,6 +162,7 @@ async fn preserved_order_survives_a_drain_and_an_outage() {
 
 #[tokio::test]
 async fn preserved_order_fails_a_message_that_would_move_behind_a_later_one() {
+    simulate_time();
     let mock = MockGroups::start();
     mock.layout.lock().placement = NAMES[..2].to_vec();
     let producer = mock.client().producer().preserve_order(true).build().expect("valid settings");
@@ -175,6 +183,7 @@ async fn preserved_order_fails_a_message_that_would_move_behind_a_later_one() {
 
 #[tokio::test]
 async fn every_given_broker_is_asked_for_a_route() {
+    simulate_time();
     let mock = MockGroups::start();
     for other in [0, 2] {
         mock.layout.lock().copies[other].exists = false;
@@ -185,6 +194,7 @@ async fn every_given_broker_is_asked_for_a_route() {
 
 #[tokio::test]
 async fn close_releases_the_messages_of_a_poll_that_follows_a_failure() {
+    simulate_time();
     let mock = MockGroups::start();
     let consumer = consumer(&mock);
     mock.groups[0].state.lock().no_quorum = true;
@@ -202,6 +212,7 @@ async fn close_releases_the_messages_of_a_poll_that_follows_a_failure() {
 
 #[tokio::test]
 async fn late_messages_get_the_requested_invisible_duration_or_are_omitted() {
+    simulate_time();
     for (code, expected) in [(20_000, &["changed handle of late"][..]), (40_013, &[])] {
         let mock = MockGroups::start();
         let consumer = consumer(&mock);
@@ -217,6 +228,7 @@ async fn late_messages_get_the_requested_invisible_duration_or_are_omitted() {
 
 #[tokio::test]
 async fn only_write_queues_are_used_and_a_new_broker_group_is_found() {
+    simulate_time();
     let mock = MockGroups::start();
     mock.layout.lock().copies[0].write_queues = 2;
     mock.layout.lock().copies[2].exists = false;
@@ -230,6 +242,7 @@ async fn only_write_queues_are_used_and_a_new_broker_group_is_found() {
 
 #[tokio::test]
 async fn sends_leave_a_broker_group_without_a_quorum_and_return() {
+    simulate_time();
     let mock = MockGroups::start();
     let producer = producer(&mock);
     assert_eq!(send(&producer, 0..6).await, NAMES);
@@ -247,6 +260,7 @@ async fn sends_leave_a_broker_group_without_a_quorum_and_return() {
 
 #[tokio::test]
 async fn unknown_outcome_stays_in_its_broker_group_while_queued_messages_leave() {
+    simulate_time();
     let mock = MockGroups::start();
     let producer = mock.client().producer().requests_in_flight(1).build().expect("valid settings");
     mock.groups[0].script([Step::StoreAndRespond(50_400)]);
@@ -264,6 +278,7 @@ async fn unknown_outcome_stays_in_its_broker_group_while_queued_messages_leave()
 
 #[tokio::test]
 async fn receive_polls_every_broker_group_briefly_and_takes_only_what_it_returns() {
+    simulate_time();
     let mock = MockGroups::start();
     let consumer = consumer(&mock);
     let store = async {
@@ -291,6 +306,7 @@ async fn receive_polls_every_broker_group_briefly_and_takes_only_what_it_returns
 
 #[tokio::test]
 async fn receive_skips_failed_broker_groups() {
+    simulate_time();
     let mut mock = MockGroups::start();
     let consumer = consumer(&mock);
     mock.groups[0].kill(0);
@@ -303,12 +319,15 @@ async fn receive_skips_failed_broker_groups() {
     assert!(started.elapsed() < Duration::from_secs(6), "{:?}", started.elapsed());
     assert!(consumer.receive(1, INVISIBLE, Duration::ZERO).await.expect("one responds").is_empty());
     mock.groups[2].kill(0);
+    // A response at the instant when a receive starts would count for it.
+    tokio::time::sleep(Duration::from_millis(1)).await;
     let error = consumer.receive(1, INVISIBLE, Duration::ZERO).await.expect_err("none responds");
     assert!(matches!(error, ReceiveError::Unavailable(_)), "{error:?}");
 }
 
 #[tokio::test]
 async fn messages_of_an_overdue_poll_are_returned_later() {
+    simulate_time();
     let mock = MockGroups::start();
     let consumer = consumer(&mock);
     mock.groups[0].state.lock().receive.push_back(ReceiveStep::Late(Duration::from_millis(800), "late"));
@@ -325,6 +344,7 @@ async fn messages_of_an_overdue_poll_are_returned_later() {
 
 #[tokio::test]
 async fn receive_follows_retired_and_added_broker_groups() {
+    simulate_time();
     let mock = MockGroups::start();
     let consumers = [consumer(&mock), consumer(&mock)];
     let exists = |flags: [bool; 3]| {

@@ -11,6 +11,8 @@ use tokio::net::TcpListener;
 use tonic::transport::server::{Server, TcpIncoming};
 use tonic::{Request, Response, Status};
 
+use crate::mock::clock::simulate_time;
+
 type RpcResult<T> = Result<Response<T>, Status>;
 
 struct NameServers {
@@ -86,6 +88,7 @@ async fn serve(servers: &Arc<NameServers>) -> String {
 /// A member keeps and computes the digests of only a few marks, so extra marks can displace the one that is read.
 #[tokio::test]
 async fn slow_mark_is_proposed_once() {
+    simulate_time();
     // Longer than the hedging delay, and longer than the timeout of a read.
     for commit_time in [400, 1_200].map(Duration::from_millis) {
         let servers = Arc::new(NameServers { commit_time, marks: AtomicU64::new(0) });

@@ -1,6 +1,6 @@
 //! Atomic batches, selected queues and slow broker groups under faults, and the validation of the producer's requests.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use mq_client::{
@@ -8,7 +8,9 @@ use mq_client::{
     Producer, RequestError, Resolution, SendError,
 };
 use mq_timing::DEADLINE;
+use tokio::time::Instant;
 
+use crate::mock::clock::simulate_time;
 use crate::mock::layout::{MockGroups, NAMES};
 use crate::mock::{MockCluster, Step, TOPIC};
 
@@ -123,6 +125,7 @@ async fn message_for_a_selected_queue_never_moves() {
 
 #[tokio::test]
 async fn ordered_producer_avoids_a_slow_broker_group() {
+    simulate_time();
     let mock = MockGroups::start();
     let producer = mock
         .client()

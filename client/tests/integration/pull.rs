@@ -5,6 +5,7 @@ use std::time::Duration;
 use mq_client::{FilterExpression, PullConsumerBuilder};
 
 use crate::mock::TOPIC;
+use crate::mock::clock::simulate_time;
 use crate::mock::layout::MockGroups;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,6 +31,7 @@ async fn deleted_copy_in_a_cached_route_fails_neither_start_nor_the_queue_list()
 
 #[tokio::test]
 async fn failure_of_a_broker_group_that_has_left_the_route_is_not_reported() {
+    simulate_time();
     let mock = MockGroups::start();
     // The request to the retired group is still running when the route is refreshed.
     let builder = builder(&mock).timeout(8 * SECOND).session_timeout(20 * SECOND);

@@ -1,11 +1,13 @@
 //! Tests receives, acks and changes of invisible duration, including failover and error classification.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::mock::clock::simulate_time;
 use crate::mock::messaging::ReceiveStep;
 use crate::mock::{MockCluster, TOPIC};
 use mq_client::admin::AdminError;
 use mq_client::{AckError, ConfigError, FilterExpression, ReceiveError, SimpleConsumer};
+use tokio::time::Instant;
 
 const SHORT_WAIT: Duration = Duration::from_millis(200);
 const INVISIBLE: Duration = Duration::from_secs(30);
@@ -21,6 +23,7 @@ fn script(mock: &MockCluster, steps: impl IntoIterator<Item = ReceiveStep>) {
 
 #[tokio::test]
 async fn messages_are_received_at_the_leader_and_acknowledged() {
+    simulate_time();
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
     script(&mock, [ReceiveStep::Messages(vec!["a", "b"])]);
@@ -40,12 +43,14 @@ async fn messages_are_received_at_the_leader_and_acknowledged() {
 
 #[tokio::test]
 async fn empty_queue_returns_no_messages() {
+    simulate_time();
     let mock = MockCluster::start();
     assert!(consumer(&mock).receive(1, INVISIBLE, SHORT_WAIT).await.expect("receive").is_empty());
 }
 
 #[tokio::test]
 async fn rejection_is_distinguished_from_timeout() {
+    simulate_time();
     let mock = MockCluster::start();
     script(&mock, [ReceiveStep::Status(40_403)]);
     let rejected = consumer(&mock).receive(1, INVISIBLE, SHORT_WAIT).await.expect_err("no such group");
@@ -66,6 +71,7 @@ async fn rejection_is_distinguished_from_timeout() {
 
 #[tokio::test]
 async fn messages_received_before_a_stream_error_are_returned() {
+    simulate_time();
     let mock = MockCluster::start();
     script(&mock, [ReceiveStep::DisconnectAfterOne("a")]);
     let messages = consumer(&mock).receive(16, INVISIBLE, SHORT_WAIT).await.expect("one message");
@@ -74,6 +80,7 @@ async fn messages_received_before_a_stream_error_are_returned() {
 
 #[tokio::test]
 async fn receive_fails_over_from_a_hung_leader() {
+    simulate_time();
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
     script(&mock, [ReceiveStep::Hang, ReceiveStep::Messages(vec!["a"])]);
@@ -87,6 +94,7 @@ async fn receive_fails_over_from_a_hung_leader() {
 
 #[tokio::test]
 async fn ack_distinguishes_expired_from_unknown() {
+    simulate_time();
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
     script(&mock, [ReceiveStep::Messages(vec!["a", "b", "c"])]);
@@ -108,6 +116,7 @@ async fn ack_distinguishes_expired_from_unknown() {
 
 #[tokio::test]
 async fn possibly_replaced_handle_is_not_reported_as_expired() {
+    simulate_time();
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
     script(&mock, [ReceiveStep::Messages(vec!["a"])]);
@@ -124,6 +133,7 @@ async fn possibly_replaced_handle_is_not_reported_as_expired() {
 
 #[tokio::test]
 async fn out_of_range_durations_are_rejected_locally() {
+    simulate_time();
     let mock = MockCluster::start();
     let consumer = consumer(&mock);
     for (invisible, wait) in

@@ -1,9 +1,11 @@
 //! The result of a send is accurate under redirects, rejections, timeouts and failovers.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::mock::clock::simulate_time;
 use crate::mock::{GROUP, MockCluster, Step, TOPIC};
 use mq_client::{Cause, ConfigError, InvalidMessage, Message, NotStored, Producer, SendError};
+use tokio::time::Instant;
 
 fn producer(mock: &MockCluster, timeout_ms: u64) -> Producer {
     let builder = mock.client().producer().timeout(Duration::from_millis(timeout_ms));
@@ -30,6 +32,7 @@ fn unknown(outcome: Result<mq_client::SendReceipt, SendError>) -> Cause {
 
 #[tokio::test]
 async fn send_goes_to_the_leader_with_its_producer_sequence() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.set_leader(1, 1);
     let client = mock.builder().client_id("tester").build().expect("valid settings");
@@ -64,6 +67,7 @@ async fn producers_have_random_ids() {
 
 #[tokio::test]
 async fn redirect_is_followed() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.set_leader(2, 4);
     mock.state.lock().route = Some(0);
@@ -82,6 +86,7 @@ async fn redirect_is_followed() {
 
 #[tokio::test]
 async fn redirect_loop_backs_off() {
+    simulate_time();
     let mock = MockCluster::with_nodes(2);
     {
         let mut state = mock.state.lock();
@@ -98,6 +103,7 @@ async fn redirect_loop_backs_off() {
 
 #[tokio::test]
 async fn unknown_outcome_is_retried_with_the_same_sequence() {
+    simulate_time();
     for step in [Step::StoreAndDisconnect, Step::StoreAndRespond(50_400), Step::StoreAndRespond(50_001)] {
         let mock = MockCluster::start();
         mock.script([step.clone()]);
@@ -111,6 +117,7 @@ async fn unknown_outcome_is_retried_with_the_same_sequence() {
 
 #[tokio::test]
 async fn rejections_are_not_stored_and_not_retried() {
+    simulate_time();
     for code in [40_000, 40_014, 40_100, 40_300, 40_402, 41_301, 43_101, 50_100, 50_500] {
         let mock = MockCluster::start();
         mock.script([Step::Reject(code, None)]);
@@ -123,6 +130,7 @@ async fn rejections_are_not_stored_and_not_retried() {
 
 #[tokio::test]
 async fn busy_until_the_deadline_is_not_stored() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.script(vec![Step::Reject(42_900, None); 100]);
     let started = Instant::now();
@@ -136,6 +144,7 @@ async fn busy_until_the_deadline_is_not_stored() {
 
 #[tokio::test]
 async fn outcome_stays_unknown_after_one_uncertain_attempt() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.script([Step::Disconnect]);
     mock.script(vec![Step::Reject(42_900, None); 100]);
@@ -150,6 +159,7 @@ async fn outcome_stays_unknown_after_one_uncertain_attempt() {
 
 #[tokio::test]
 async fn timeout_reports_unknown_at_the_deadline() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.script(vec![Step::Hang; 10]);
     let started = Instant::now();
@@ -160,6 +170,7 @@ async fn timeout_reports_unknown_at_the_deadline() {
 
 #[tokio::test]
 async fn unreachable_cluster_reports_not_stored_at_the_deadline() {
+    simulate_time();
     let mut mock = MockCluster::start();
     let producer = producer(&mock, 500);
     producer.send(message("a")).await.expect("stored");
@@ -186,6 +197,7 @@ async fn unreachable_cluster_reports_not_stored_at_the_deadline() {
 
 #[tokio::test]
 async fn older_epoch_and_below_floor_are_unknown_without_retry() {
+    simulate_time();
     for reason in ["older-epoch", "below-floor"] {
         let mock = MockCluster::start();
         mock.script([Step::Reject(50_400, Some(reason))]);
@@ -197,6 +209,7 @@ async fn older_epoch_and_below_floor_are_unknown_without_retry() {
 
 #[tokio::test]
 async fn invalid_sends_are_rejected_locally() {
+    simulate_time();
     let mock = MockCluster::start();
     let why = not_stored(producer(&mock, 5_000).send(Message::new(TOPIC, "")).await);
     assert_eq!(why, NotStored::Invalid(InvalidMessage::BodyEmpty));
@@ -219,6 +232,7 @@ async fn invalid_sends_are_rejected_locally() {
 
 #[tokio::test]
 async fn unknown_topic_is_rejected() {
+    simulate_time();
     let mock = MockCluster::start();
     let why = not_stored(producer(&mock, 5_000).send(Message::new("unknown", "a")).await);
     assert!(matches!(&why, NotStored::Refused(cause) if cause.code() == Some(40_402)), "{why:?}");
@@ -226,6 +240,7 @@ async fn unknown_topic_is_rejected() {
 
 #[tokio::test]
 async fn send_fails_over_from_a_killed_leader() {
+    simulate_time();
     let mut mock = MockCluster::start();
     let producer = producer(&mock, 5_000);
     producer.send(message("a")).await.expect("stored");
@@ -240,6 +255,7 @@ async fn send_fails_over_from_a_killed_leader() {
 
 #[tokio::test]
 async fn send_waits_for_an_election() {
+    simulate_time();
     let mut mock = MockCluster::start();
     let producer = producer(&mock, 5_000);
     producer.send(message("a")).await.expect("stored");
@@ -259,6 +275,7 @@ async fn send_waits_for_an_election() {
 
 #[tokio::test]
 async fn send_fails_over_from_a_hung_leader_with_the_same_sequence() {
+    simulate_time();
     let mock = MockCluster::start();
     let producer = producer(&mock, 10_000);
     producer.send(message("a")).await.expect("stored");
@@ -281,6 +298,7 @@ async fn send_fails_over_from_a_hung_leader_with_the_same_sequence() {
 
 #[tokio::test]
 async fn retries_preserve_message_group_order() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.state.lock().script.extend([Step::Disconnect, Step::Reject(42_900, None), Step::StoreAndDisconnect]);
     let producer = producer(&mock, 20_000);
@@ -294,6 +312,7 @@ async fn retries_preserve_message_group_order() {
 /// This must hold even while another batch queue pins the floor.
 #[tokio::test]
 async fn abandoned_message_cannot_be_stored_after_its_successor() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.state.lock().script.extend([Step::Block, Step::Hang]);
     let producer = producer(&mock, 20_000);

@@ -12,6 +12,7 @@ use mq_client::{
 };
 use tokio::time::{sleep, timeout};
 
+use crate::mock::clock::simulate_time;
 use crate::mock::layout::MockGroups;
 use crate::mock::messaging::ReceiveStep;
 use crate::mock::{MockCluster, TOPIC};
@@ -42,6 +43,7 @@ async fn until(condition: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn every_broker_group_is_polled_even_with_the_smallest_prefetch() {
+    simulate_time();
     let mock = MockGroups::start();
     let mut messages = builder(&mock.client()).prefetch(1).messages().expect("valid settings");
     until(|| mock.groups.iter().all(|group| group.state.lock().longest_poll > 5 * SECOND)).await;
@@ -54,6 +56,7 @@ async fn every_broker_group_is_polled_even_with_the_smallest_prefetch() {
 
 #[tokio::test]
 async fn prefetch_is_bounded_and_close_releases_it() {
+    simulate_time();
     let mock = MockCluster::start();
     (0..10).for_each(|_| deliver(&mock, &["a", "b"]));
     let messages =
@@ -70,6 +73,7 @@ async fn prefetch_is_bounded_and_close_releases_it() {
 
 #[tokio::test]
 async fn source_with_a_backlog_gets_more_than_an_even_share() {
+    simulate_time();
     let mock = MockGroups::start();
     (0..10).for_each(|_| deliver(&mock.groups[0], &["a"; 32]));
     let messages = builder(&mock.client()).prefetch(48).messages().expect("valid settings");
@@ -81,6 +85,7 @@ async fn source_with_a_backlog_gets_more_than_an_even_share() {
 
 #[tokio::test]
 async fn drain_yields_the_buffer_and_releases_nothing() {
+    simulate_time();
     let mock = MockCluster::start();
     deliver(&mock, &["a", "b", "c"]);
     let mut messages = builder(&mock.client()).messages().expect("valid settings");
@@ -95,6 +100,7 @@ async fn drain_yields_the_buffer_and_releases_nothing() {
 
 #[tokio::test]
 async fn expired_message_and_its_successors_are_not_yielded() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.state.lock().changes.extend([40_013, 40_013]);
     deliver(&mock, &["a", "b"]);
@@ -108,6 +114,7 @@ async fn expired_message_and_its_successors_are_not_yielded() {
 
 #[tokio::test]
 async fn ack_waits_for_a_renewal_with_an_unknown_outcome() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.state.lock().changes.extend([50_400; 4]);
     deliver(&mock, &["a"]);
@@ -121,6 +128,7 @@ async fn ack_waits_for_a_renewal_with_an_unknown_outcome() {
 
 #[tokio::test]
 async fn rejection_is_yielded_and_does_not_end_the_stream() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.state.lock().receive.push_back(ReceiveStep::Status(40_403));
     deliver(&mock, &["a"]);
@@ -136,6 +144,7 @@ async fn rejection_is_yielded_and_does_not_end_the_stream() {
 
 #[tokio::test]
 async fn forbidden_is_yielded_at_once_only_if_every_broker_group_rejects() {
+    simulate_time();
     for rejecting in [2, 3] {
         let mock = MockGroups::start();
         for group in &mock.groups[..rejecting] {
@@ -151,6 +160,7 @@ async fn forbidden_is_yielded_at_once_only_if_every_broker_group_rejects() {
 /// Abandoning the response would hide its messages for their invisible duration.
 #[tokio::test]
 async fn late_response_of_an_overloaded_leader_is_awaited() {
+    simulate_time();
     let mock = MockCluster::start();
     deliver(&mock, &["a"]);
     mock.state.lock().receive.push_back(ReceiveStep::Late(5 * SECOND, "b"));
@@ -161,6 +171,7 @@ async fn late_response_of_an_overloaded_leader_is_awaited() {
 
 #[tokio::test]
 async fn stream_leaves_a_hung_leader_before_its_poll_times_out() {
+    simulate_time();
     let mock = MockCluster::start();
     mock.state.lock().receive.push_back(ReceiveStep::Hang);
     let mut messages =

@@ -1,13 +1,15 @@
 //! Transaction checks, and commits and recalls under faults.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mq_client::{
     Interceptor, Message, MessageView, NotStored, RecallHandle, RequestError, Resolution, SendError,
 };
 use mq_protocol::token;
 use mq_protocol::v2::{self, telemetry_command::Command};
+use tokio::time::Instant;
 
+use crate::mock::clock::simulate_time;
 use crate::mock::{GROUP, MockCluster, State, TOPIC};
 
 async fn wait_until(mock: &MockCluster, what: &str, condition: impl Fn(&State) -> bool) {
@@ -42,6 +44,7 @@ async fn checker(message: MessageView) -> Resolution {
 
 #[tokio::test]
 async fn checker_that_panics_or_hangs_decides_nothing_and_blocks_no_later_check() {
+    simulate_time();
     let mock = MockCluster::start();
     let builder = mock.client().producer().transactional(checker).topic(TOPIC);
     let invalid = builder.clone().checker_timeout(Duration::ZERO).start().await;
@@ -62,6 +65,7 @@ async fn checker_that_panics_or_hangs_decides_nothing_and_blocks_no_later_check(
 
 #[tokio::test]
 async fn silent_check_stream_is_probed_and_then_reopened() {
+    simulate_time();
     let mock = MockCluster::start();
     let builder = mock.client().producer().transactional(checker).topic(TOPIC);
     let _producer = builder.start().await.expect("started");
@@ -76,6 +80,7 @@ async fn silent_check_stream_is_probed_and_then_reopened() {
 
 #[tokio::test]
 async fn commit_or_recall_that_may_have_taken_effect_is_not_reported_as_failed() {
+    simulate_time();
     let mock = MockCluster::start();
     let builder = mock.client().producer().timeout(Duration::from_secs(2));
     let producer = builder.clone().build().expect("valid settings");

@@ -2,13 +2,14 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use mq_protocol::v2::messaging_service_server::MessagingService;
 use mq_protocol::{headers, v2};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::layout::TopicCopy;

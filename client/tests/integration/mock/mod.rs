@@ -4,12 +4,16 @@
 
 mod acl;
 mod admin;
+pub mod clock;
 pub mod layout;
 pub mod messaging;
 mod queue_sharing;
 
 use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::net::Shutdown;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use mq_client::{Client, ClientBuilder};
@@ -20,8 +24,8 @@ use mq_protocol::headers::ProducerSequence;
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use mq_timing::DEADLINE;
 use parking_lot::Mutex;
-use tokio::net::TcpSocket;
-use tokio::runtime::Runtime;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::runtime::{Handle, Runtime};
 
 pub const GROUP: &str = "broker-a";
 pub const TOPIC: &str = "demo";
@@ -148,7 +152,7 @@ impl State {
 
 pub struct MockCluster {
     pub state: Arc<Mutex<State>>,
-    nodes: Vec<Option<Runtime>>,
+    nodes: Vec<Option<RunningNode>>,
     /// Reserved, so that another test's server cannot get the port of a killed node.
     _ports: Vec<TcpSocket>,
 }
@@ -194,7 +198,9 @@ impl MockCluster {
 
     /// Stops a node as SIGKILL would, closing its port and its connections.
     pub fn kill(&mut self, node: usize) {
-        if let Some(runtime) = self.nodes[node].take() {
+        let Some(RunningNode { sockets, runtime }) = self.nodes[node].take() else { return };
+        sockets.lock().close();
+        if let Some(runtime) = runtime {
             // Waiting for a runtime is not allowed on the thread of an async test.
             let stop = std::thread::spawn(|| runtime.shutdown_timeout(DEADLINE));
             stop.join().expect("the node stops");
@@ -238,19 +244,55 @@ pub fn reserve_port() -> TcpSocket {
     socket
 }
 
-fn start_node(state: &Arc<Mutex<State>>, node: usize, port: &TcpSocket) -> Runtime {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .expect("a runtime for a node");
+struct RunningNode {
+    sockets: Arc<Mutex<Sockets>>,
+    /// `None` in simulated time, where the node runs on the test's runtime.
+    runtime: Option<Runtime>,
+}
+
+/// Lets a kill take effect without waiting for the node's tasks.
+struct Sockets {
+    listener: Option<TcpListener>,
+    connections: Vec<std::net::TcpStream>,
+}
+
+impl Sockets {
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<TcpStream>> {
+        let Some(listener) = &self.listener else { return Poll::Pending };
+        let stream = ready!(listener.poll_accept(context))?.0.into_std()?;
+        stream.set_nodelay(true)?;
+        // A node with its own runtime closes its connections when that stops.
+        if clock::is_simulated() {
+            self.connections.push(stream.try_clone()?);
+        }
+        Poll::Ready(TcpStream::from_std(stream))
+    }
+
+    fn close(&mut self) {
+        self.listener = None;
+        for connection in self.connections.drain(..) {
+            // The client may have closed it already.
+            let _ = connection.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+fn start_node(state: &Arc<Mutex<State>>, node: usize, port: &TcpSocket) -> RunningNode {
+    let runtime = (!clock::is_simulated()).then(|| {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        runtime.expect("a runtime for a node")
+    });
+    let handle = runtime.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone());
+    let _entered = handle.enter();
     let listener = std::net::TcpListener::bind(port.local_addr().expect("bound")).expect("a reserved port");
     state.lock().addresses.push(listener.local_addr().expect("bound").to_string());
     listener.set_nonblocking(true).expect("set non-blocking");
     let node = messaging::Node { id: node, state: Arc::clone(state) };
-    runtime.spawn(async move {
-        let listener = tokio::net::TcpListener::from_std(listener).expect("a listening socket");
-        let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
+    let listener = Some(TcpListener::from_std(listener).expect("a listening socket"));
+    let sockets = Arc::new(Mutex::new(Sockets { listener, connections: Vec::new() }));
+    let accepting = Arc::clone(&sockets);
+    let incoming = futures::stream::poll_fn(move |context| accepting.lock().poll_accept(context).map(Some));
+    handle.spawn(async move {
         let messaging = MessagingServiceServer::new(node.clone()).max_decoding_message_size(16 << 20);
         tonic::transport::Server::builder()
             .layer(tonic::service::InterceptorLayer::new(node.clone()))
@@ -261,5 +303,5 @@ fn start_node(state: &Arc<Mutex<State>>, node: usize, port: &TcpSocket) -> Runti
             .serve_with_incoming(incoming)
             .await
     });
-    runtime
+    RunningNode { sockets, runtime }
 }
