@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::mock::messaging::ReceiveStep;
-use crate::mock::{MockCluster, TOPIC};
+use crate::mock::{CONNECT_TIMEOUT, MockCluster, TOPIC};
 
 const SECRET: &str = "s3cr3t-key";
 
@@ -142,8 +142,10 @@ async fn tls_verifies_the_server_and_explains_failures() {
     let node =
         |name| trust("ca.pem").node_certificate_files(dir.join("b1.pem"), dir.join("b1.key"), name).ok();
     let client = |address: &str, tls: Option<Tls>| {
-        let builder =
-            Client::builder().brokers([address]).credentials(credentials(SECRET)).connect_timeout(DEADLINE);
+        let builder = Client::builder()
+            .brokers([address])
+            .credentials(credentials(SECRET))
+            .connect_timeout(CONNECT_TIMEOUT);
         tls.into_iter().fold(builder, |builder, tls| builder.tls(tls)).build().expect("valid")
     };
 
@@ -163,7 +165,7 @@ async fn tls_verifies_the_server_and_explains_failures() {
     }
     let untrusting = Client::builder()
         .name_servers([&address])
-        .connect_timeout(DEADLINE)
+        .connect_timeout(CONNECT_TIMEOUT)
         .tls(trust("other/ca.pem"))
         .build()
         .expect("valid");

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use mq_client::Client;
 use mq_protocol::{placement, v2};
-use mq_timing::DEADLINE;
 use parking_lot::Mutex;
 
-use super::MockCluster;
+use super::{CONNECT_TIMEOUT, MockCluster};
 
 pub const NAMES: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 const QUEUES: i32 = 4;
@@ -93,6 +92,10 @@ impl MockGroups {
 
     pub fn client(&self) -> Client {
         let addresses = self.groups.iter().map(|group| group.address(0));
-        Client::builder().brokers(addresses).connect_timeout(DEADLINE).build().expect("valid addresses")
+        Client::builder()
+            .brokers(addresses)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .build()
+            .expect("valid addresses")
     }
 }

@@ -29,6 +29,8 @@ use tokio::runtime::{Handle, Runtime};
 
 pub const GROUP: &str = "broker-a";
 pub const TOPIC: &str = "demo";
+/// The longest that the client accepts.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's reaction to the next send.
 #[derive(Debug, Clone)]
@@ -184,7 +186,7 @@ impl MockCluster {
 
     pub fn builder(&self) -> ClientBuilder {
         let addresses = self.state.lock().addresses.clone();
-        Client::builder().brokers(addresses).connect_timeout(DEADLINE)
+        Client::builder().brokers(addresses).connect_timeout(CONNECT_TIMEOUT)
     }
 
     pub fn script(&self, steps: impl IntoIterator<Item = Step>) {
