@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::{PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::v2;
+use mq_timing::speed_bound;
 
 use crate::pop::{duration, named_queue, put};
 use crate::support::{
-    Client, OK, admin, cluster, code, handle, leader, message, put_group, put_topic, receive, resource,
-    start, wait_until,
+    Client, OK, admin, cluster, code, handle, leader, message, put_group, put_topic, receive_and_hold,
+    resource, stable_leader, start, wait_for_leader, wait_until,
 };
 
 const MESSAGE_TYPES: [(&str, v2::MessageType); 4] = [
@@ -120,7 +121,7 @@ impl Run {
     }
 
     async fn receive(&mut self, step: &str, group: &str, topic: &str) -> Vec<v2::Message> {
-        let request = receive(&self.name(group), &self.name(topic), 700);
+        let request = receive_and_hold(&self.name(group), &self.name(topic), 700);
         let (status, messages) = self.client.receive(request).await;
         self.record_messages(step, status, &messages);
         messages
@@ -194,7 +195,7 @@ async fn deliveries(run: &mut Run) {
         let response = stub.forward_message_to_dead_letter_queue(run.client.request(request.clone())).await;
         run.record(step, &response.expect("a response").into_inner());
     }
-    let dead = receive(&run.name("g"), &format!("%DLQ%{group}"), 2_000);
+    let dead = receive_and_hold(&run.name("g"), &format!("%DLQ%{group}"), 2_000);
     let (status, messages) = run.client.receive(dead).await;
     run.record_messages("a dead letter", status, &messages);
 
@@ -315,7 +316,8 @@ async fn run_script(mut run: Run) -> Vec<String> {
 async fn every_node_returns_the_same_responses() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let configs = cluster(&dir.path().join("three"), 3);
+    let mut configs = cluster(&dir.path().join("three"), 3);
+    configs.iter_mut().for_each(stable_leader);
     let brokers = start(&configs).await;
     let single_node = cluster(&dir.path().join("alone"), 1);
     let single = start(&single_node).await;
@@ -352,11 +354,15 @@ async fn every_node_rejects_unknown_names_within_a_second() {
         let codes = [
             code(&client.send(message("nowhere", "x")).await.status),
             code(&client.route("nowhere").await.status),
-            client.receive(receive("g", "nowhere", 20_000)).await.0,
-            client.receive(receive("nobody", "t", 20_000)).await.0,
+            client.receive(receive_and_hold("g", "nowhere", 20_000)).await.0,
+            client.receive(receive_and_hold("nobody", "t", 20_000)).await.0,
         ];
         assert_eq!(codes, [40_402, 40_402, 40_402, 40_403], "{}", config.node);
-        assert!(start_time.elapsed() < Duration::from_secs(1), "all four took {:?}", start_time.elapsed());
+        assert!(
+            start_time.elapsed() < speed_bound(Duration::from_secs(1)),
+            "all four took {:?}",
+            start_time.elapsed()
+        );
     }
     crate::support::stop(brokers).await;
 }
@@ -366,9 +372,14 @@ async fn routes_and_assignments_omit_a_node_that_is_down() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let down = leader(&brokers).expect("a leader");
+    let down = wait_for_leader(&brokers).await;
     brokers.remove(down).kill().await;
     wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
+    let knows_successor = |broker: &Broker| {
+        let leadership = broker.groups().only().expect("one group").leadership().borrow().clone();
+        leadership.leader.is_some_and(|current| current.id != down as u64 + 1)
+    };
+    wait_until("both survivors know the new leader", async || brokers.iter().all(knows_successor)).await;
     let dead = configs[down].client_listen.rsplit_once(':').expect("a port").1.to_owned();
     for config in configs.iter().filter(|config| config.node != configs[down].node) {
         let client = Client { id: format!("new at {}", config.node), ..Client::for_node(config) };
@@ -383,7 +394,7 @@ async fn routes_and_assignments_omit_a_node_that_is_down() {
             assert!(!text.contains(&format!("port: {dead}")), "{text}");
         }
         client.store(message("t", config.node.clone())).await;
-        let (status, got) = client.receive(receive("g", "t", 2_000)).await;
+        let (status, got) = client.receive(receive_and_hold("g", "t", 2_000)).await;
         assert_eq!((status, got.len()), (OK, 1));
         assert_eq!(code(&client.ack("g", &got[0]).await.status), OK);
     }

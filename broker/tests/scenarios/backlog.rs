@@ -7,7 +7,7 @@ use mq_protocol::{topic_type, v2};
 
 use crate::delay::{delayed, now_ms, recall, store};
 use crate::support::{
-    Client, OK, admin, channel, code, message, put_group, receive, started, stop, wait_until,
+    Client, OK, admin, channel, code, message, put_group, receive_and_hold, started, stop, wait_until,
 };
 use crate::transactions::{end_in, half};
 
@@ -38,7 +38,7 @@ async fn a_read_only_topic_counts_every_message_until_it_is_acknowledged() {
     assert_eq!(backlog(config).await, ([2, 1, 1], vec![]));
 
     let (_, first) =
-        client.receive(v2::ReceiveMessageRequest { batch_size: 1, ..receive("g", "t", 0) }).await;
+        client.receive(v2::ReceiveMessageRequest { batch_size: 1, ..receive_and_hold("g", "t", 0) }).await;
     assert_eq!(backlog(config).await, ([2, 1, 1], vec![2]), "one is in flight, one is not delivered");
     assert_eq!(code(&client.ack("g", &first[0]).await.status), OK);
     assert_eq!(backlog(config).await, ([2, 1, 1], vec![1]));
@@ -48,7 +48,7 @@ async fn a_read_only_topic_counts_every_message_until_it_is_acknowledged() {
     assert_eq!(end_in("t", &client, &transaction, v2::TransactionResolution::Commit).await, OK);
     assert_eq!(code(&recall(&client, "t", &distant).await.status), OK);
     wait_until("the delayed message is due", async || backlog(config).await == ([4, 0, 0], vec![3])).await;
-    for message in client.receive(receive("g", "t", 0)).await.1 {
+    for message in client.receive(receive_and_hold("g", "t", 0)).await.1 {
         assert_eq!(code(&client.ack("g", &message).await.status), OK);
     }
     assert_eq!(backlog(config).await, ([4, 0, 0], vec![0]));

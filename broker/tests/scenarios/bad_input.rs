@@ -8,6 +8,7 @@ use crate::support::{
 use mq_protocol::v2;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_runtime::process::StartFailure;
+use mq_timing::DEADLINE;
 
 pub type Change = fn(&mut v2::Message);
 
@@ -215,8 +216,8 @@ async fn non_grpc_bytes_close_only_their_connection() {
             let mut stream = tokio::net::TcpStream::connect(port).await.expect("listens");
             stream.write_all(bytes).await.expect("written");
             let mut response = Vec::new();
-            let closed =
-                tokio::time::timeout(Duration::from_secs(10), stream.read_to_end(&mut response)).await;
+            let limit = if bytes.len() < 24 { Duration::from_millis(200) } else { DEADLINE };
+            let closed = tokio::time::timeout(limit, stream.read_to_end(&mut response)).await;
             // Input shorter than the 24-byte HTTP/2 preface may stay open, waiting for the rest.
             assert!(closed.is_ok() || bytes.len() < 24, "{bytes:?} is still open");
         }
@@ -259,8 +260,7 @@ async fn startup_reports_locked_directory_used_port_and_identity_mismatch() {
             match mq_broker::Broker::start(other, crate::support::deps(), shutdown.clone()).await {
                 Err(error) => (error.exit(), error.to_string()),
                 Ok(broker) => {
-                    let stopped =
-                        tokio::time::timeout(Duration::from_secs(10), shutdown.token().cancelled()).await;
+                    let stopped = tokio::time::timeout(DEADLINE, shutdown.token().cancelled()).await;
                     stopped.expect("the broker shuts itself down");
                     broker.stop().await;
                     (shutdown.exit(), shutdown.failure().map(|failure| failure.reason).unwrap_or_default())

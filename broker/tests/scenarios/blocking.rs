@@ -3,7 +3,9 @@
 use mq_protocol::v2;
 
 use crate::pop::{bodies, duration, grouped};
-use crate::support::{Client, OK, code, digests, leader, make_leader, put_ordered_group, put_topic, receive};
+use crate::support::{
+    Client, OK, code, digests, make_leader, put_ordered_group, put_topic, receive, wait_for_leader,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unacked_message_blocks_only_its_message_group_across_a_leader_change() {
@@ -29,7 +31,7 @@ async fn unacked_message_blocks_only_its_message_group_across_a_leader_change() 
     }
     let other = expect(&["b1"]).await;
 
-    make_leader(&configs, &brokers, (leader(&brokers).expect("a leader") + 1) % 3).await;
+    make_leader(&configs, &brokers, (wait_for_leader(&brokers).await + 1) % 3).await;
     expect(&[]).await;
     assert_eq!(code(&client.ack("o", &other[0]).await.status), OK);
     expect(&["b2"]).await;

@@ -4,6 +4,7 @@ use mq_broker::config::GroupSection;
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::{PutTopicRequest, QueueOffsetsRequest, TransferLeadershipRequest};
 use mq_protocol::v2;
+use mq_timing::DEADLINE;
 
 use crate::support::{
     Client, OK, admin, cluster, code, join, message, resource, stop, test_permit, wait_until,
@@ -59,7 +60,7 @@ async fn native_sends_reach_their_broker_group_when_one_node_leads_both() {
     let (configs, brokers) = started(dir.path()).await;
     make_leader(&configs, &brokers, [0, 0]).await;
     let client = mq_client::Client::builder().brokers([configs[0].client_listen.clone()]).build();
-    let producer = client.expect("an address").producer().build().expect("the defaults");
+    let producer = client.expect("an address").producer().timeout(DEADLINE).build().expect("the defaults");
     for number in 0..10 {
         producer.send(mq_client::Message::new("t", format!("{number}"))).await.expect("acknowledged");
     }

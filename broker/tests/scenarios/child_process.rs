@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use mq_broker::Config;
 use mq_protocol::cluster::{GetStatusRequest, GroupStatus};
+use mq_timing::speed_bound;
 
 use crate::support::{admin, wait_until};
 
@@ -21,12 +22,12 @@ pub fn mqbroker() -> Command {
 pub struct ChildGuard(pub Child);
 
 impl ChildGuard {
-    /// Sends SIGTERM and returns the exit code. Panics if the process does not exit within `limit`.
+    /// Sends SIGTERM and returns the exit code. Panics if the process does not exit within the speed bound `limit`.
     pub async fn terminate(&mut self, limit: Duration) -> Option<i32> {
         let pid = i32::try_from(self.0.id()).expect("a pid");
         let pid = rustix::process::Pid::from_raw(pid).expect("not 0");
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("the process is running");
-        let start_time = Instant::now();
+        let (start_time, limit) = (Instant::now(), speed_bound(limit));
         loop {
             if let Some(status) = self.0.try_wait().expect("our child") {
                 return status.code();

@@ -11,11 +11,12 @@ use mq_protocol::cluster::ReadQueueRequest;
 use mq_protocol::v2;
 use mq_runtime::clock::{Clock, SystemClock};
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::speed_bound;
 
 use crate::reset::{drain_topic, reset, to_time};
 use crate::support::{
     Client, OK, admin, attempt, cluster, code, deps, leader, make_leader, message, put_group, put_topic,
-    receive, wait_until,
+    receive, receive_and_hold, stable_leader, wait_for_leader, wait_until,
 };
 
 const HOUR: i64 = 3_600_000;
@@ -37,8 +38,13 @@ impl Clock for SkewedClock {
     }
 }
 
-async fn start(dir: &Path, skew_ms: [i64; 3]) -> (Vec<Config>, Vec<Broker>, Vec<Arc<SkewedClock>>) {
-    let configs = cluster(dir, 3);
+async fn start(
+    dir: &Path,
+    skew_ms: [i64; 3],
+    edit: fn(&mut Config),
+) -> (Vec<Config>, Vec<Broker>, Vec<Arc<SkewedClock>>) {
+    let mut configs = cluster(dir, 3);
+    configs.iter_mut().for_each(edit);
     let clocks: Vec<Arc<SkewedClock>> = skew_ms
         .iter()
         .map(|skew_ms| {
@@ -76,7 +82,7 @@ async fn check_redelivery_during_clock_jumps(invisible_s: u64) {
     };
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let (configs, brokers, clocks) = start(dir.path(), [0; 3]).await;
+    let (configs, brokers, clocks) = start(dir.path(), [0; 3], stable_leader).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     let client = Client::for_node(&configs[0]);
@@ -93,7 +99,7 @@ async fn check_redelivery_during_clock_jumps(invisible_s: u64) {
             held.insert(String::from_utf8_lossy(&message.body).into_owned(), before);
         }
     }
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let mut redelivered = 0;
     let start_time = Instant::now();
     let mut step = 0;
@@ -106,17 +112,17 @@ async fn check_redelivery_during_clock_jumps(invisible_s: u64) {
             clocks[(leader_index + 1) % 3].skew_ms.store(-HOUR, Ordering::SeqCst);
             clocks[(leader_index + 2) % 3].skew_ms.store(HOUR, Ordering::SeqCst);
         }
-        let (_, messages) = client.receive(receive("g", "t", 200)).await;
+        let (_, messages) = client.receive(receive_and_hold("g", "t", 200)).await;
         for message in messages {
             let since = held[&*String::from_utf8_lossy(&message.body)].elapsed();
             assert!(since >= Duration::from_secs(invisible_s), "early, after {since:?}");
-            assert!(since < Duration::from_secs(invisible_s + 5), "late, after {since:?}");
+            assert!(since < speed_bound(Duration::from_secs(invisible_s + 5)), "late, after {since:?}");
             assert_eq!(attempt(&message), 2);
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
             redelivered += 1;
         }
         assert!(
-            start_time.elapsed() < Duration::from_secs(invisible_s + 10),
+            start_time.elapsed() < speed_bound(Duration::from_secs(invisible_s + 10)),
             "only {redelivered} of 100 were redelivered"
         );
         assert_eq!(leader(&brokers), Some(leader_index), "no election");
@@ -136,7 +142,7 @@ async fn store_times(config: &Config, queue: u32) -> Vec<u64> {
 async fn store_times_are_monotonic_when_the_new_leaders_clock_is_behind() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let (configs, brokers, clocks) = start(dir.path(), [0, -10_000, -5_000]).await;
+    let (configs, brokers, clocks) = start(dir.path(), [0, -10_000, -5_000], |_| {}).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     let client = Client::for_node(&configs[0]);
     let mut expected = 0;

@@ -1,6 +1,6 @@
 //! Consumer groups across broker groups.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::subscription_group_command::Action;
@@ -10,6 +10,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::{command, v2};
 use mq_store::EncodedItem;
+use mq_timing::DEADLINE;
 use prometheus_client::registry::Registry;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -17,8 +18,8 @@ use tokio::sync::SemaphorePermit;
 
 use crate::pop::put;
 use crate::support::{
-    Client, OK, admin, cluster, join, message, put_group, put_topic, receive, start, started, stop,
-    test_permit, two_groups, wait_until,
+    Client, OK, admin, cluster, default_waits, join, message, put_group, put_topic, receive, start, started,
+    stop, test_permit, two_groups, wait_until,
 };
 
 type Env = (SemaphorePermit<'static>, TempDir);
@@ -98,6 +99,7 @@ async fn an_outage_blocks_first_use_only_where_order_is_at_stake() {
     let env = env().await;
     let mut configs = cluster(env.1.path(), 2);
     configs.iter_mut().for_each(|config| config.broker.group[0].name = "broker-b".into());
+    configs.iter_mut().for_each(default_waits);
     let mut alone = configs[0].broker.group[0].clone();
     alone.name = "broker-a".into();
     alone.members.truncate(1);
@@ -140,7 +142,7 @@ async fn clients_create_at_most_10_000_groups() {
         EncodedItem::new(command::SUBSCRIPTION_GROUP, 0, command::VERSION, &[&body])
     };
     for numbers in Vec::from_iter(0..9_999).chunks(500) {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + DEADLINE;
         group.raft.propose(term, numbers.iter().map(create).collect(), deadline).await.expect("committed");
     }
     let client = Client::for_node(&configs[0]);

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::support::{
-    Client, OK, admin, code, deps, digests, join, leader, message, put_group, put_topic, receive, start,
-    wait_until,
+    Client, OK, admin, code, deps, digests, join, leader, message, put_group, put_topic, receive_and_hold,
+    start, wait_for_leader, wait_until,
 };
 use mq_broker::Broker;
 use mq_protocol::cluster::{PutTopicRequest, TransferLeadershipRequest};
@@ -35,7 +35,7 @@ fn truncate_state_files(state: &Path) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_with_truncated_state_does_not_redeliver_acked_messages() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     put_topic(&configs[leader_index], "t", v2::MessageType::Normal).await;
     put_group(&configs[leader_index], "g").await;
     let client = Client::for_node(&configs[leader_index]);
@@ -46,7 +46,7 @@ async fn member_with_truncated_state_does_not_redeliver_acked_messages() {
     }
     let mut acked = BTreeSet::new();
     while acked.len() < 40 {
-        let (_, got) = client.receive(receive("g", "t", 500)).await;
+        let (_, got) = client.receive(receive_and_hold("g", "t", 500)).await;
         for message in got {
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
             acked.insert(String::from_utf8_lossy(&message.body).into_owned());
@@ -69,7 +69,7 @@ async fn member_with_truncated_state_does_not_redeliver_acked_messages() {
     .await;
     let client = Client::for_node(&configs[victim]);
     while acked.len() < sent.len() {
-        let (_, got) = client.receive(receive("g", "t", 500)).await;
+        let (_, got) = client.receive(receive_and_hold("g", "t", 500)).await;
         for message in got {
             let body = String::from_utf8_lossy(&message.body).into_owned();
             assert_eq!(code(&client.ack("g", &message).await.status), OK);

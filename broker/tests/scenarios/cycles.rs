@@ -5,10 +5,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::{DeleteSubscriptionGroupRequest, DeleteTopicRequest};
+use mq_timing::DEADLINE;
 
 use crate::child_process::ChildGuard;
 use crate::support::{Client, OK, channel, code, free_ports, message, receive, test_permit, wait_until};
@@ -109,7 +110,7 @@ async fn memory_files_and_tasks_level_off_under_churn() {
     let queues = dir.path().join("data").join("broker-dev").join("consumequeue");
     let topic_dirs = || std::fs::read_dir(&queues).expect("the queues of the process").count();
     let keepalive = Client::new(&client);
-    let measure_usage = async || {
+    let wait_for_cleanup = async || {
         // Files of a deleted topic are closed and removed two checkpoints after the deletion. Until then the
         // file count only reflects the age of the last checkpoint.
         let gone = async || {
@@ -122,16 +123,24 @@ async fn memory_files_and_tasks_level_off_under_churn() {
         let size = tree_size(&queues);
         wait_until("they are gone after a checkpoint", async || gone().await && tree_size(&queues) > size)
             .await;
-        // Let connections close and the metrics refresh, which happens every second.
-        tokio::time::sleep(Duration::from_millis(2_500)).await;
+    };
+    let usage = || {
         let samples = scrape_metrics(&metrics);
         [resident_mib(process.0.id()), open_files(process.0.id()), samples["raftmq_tasks"]]
     };
-    let [memory, files, tasks] = measure_usage().await;
+    wait_for_cleanup().await;
+    // Let connections close and the metrics refresh, which happens every second.
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    let [memory, files, tasks] = usage();
     for number in warmup..rounds {
         cycle(&client, &api, number).await;
     }
-    let after = measure_usage().await;
+    wait_for_cleanup().await;
+    let (start_time, mut after) = (Instant::now(), usage());
+    while (after[1] > files + 8 || after[2] > tasks + 8) && start_time.elapsed() < DEADLINE {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        after = usage();
+    }
     println!(
         "{rounds} rounds: MiB, files, tasks after a third {:?}, at the end {after:?}",
         [memory, files, tasks]

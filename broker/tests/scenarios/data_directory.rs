@@ -11,6 +11,7 @@ use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
 use mq_store::fs::replaced::{Bad, UsedDir, copy_dir, names};
+use mq_timing::DEADLINE;
 
 /// Returns the node's digests, except for the log, which gains a blank entry in each new term.
 async fn served(config: &Config) -> BTreeMap<String, DigestPart> {
@@ -67,7 +68,7 @@ async fn outcome(config: &Config, backend: Backend) -> Result<Served, String> {
     let outcome = tokio::select! {
         () = token.cancelled() => Err(shutdown.failure().map(|f| f.reason).unwrap_or_default()),
         () = ready => Ok(Served { parts: served(config).await, bodies: bodies(config).await }),
-        () = tokio::time::sleep(Duration::from_secs(15)) => panic!("neither failed nor ready within 15 s"),
+        () = tokio::time::sleep(DEADLINE) => panic!("neither failed nor ready"),
     };
     broker.kill().await;
     outcome

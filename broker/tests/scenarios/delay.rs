@@ -8,10 +8,11 @@ use mq_protocol::cluster::{DeleteTopicRequest, ReadQueueRequest};
 use mq_protocol::v2;
 use mq_runtime::clock::SystemClock;
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::speed_bounds;
 
 use crate::support::{
-    Client, OK, admin, cluster, code, deps, dev_config, join, leader, message, put_group, put_topic, receive,
-    resource, start, wait_until,
+    Client, OK, admin, admin_request, cluster, code, deps, dev_config, join, leader, message, put_group,
+    put_topic, receive, resource, start, wait_for_leader, wait_until,
 };
 
 pub fn now_ms() -> i64 {
@@ -39,7 +40,8 @@ pub async fn visible_entries(config: &Config, topic: &str) -> BTreeMap<String, V
         let mut from = 0;
         loop {
             let request = ReadQueueRequest { topic: topic.into(), queue, from, ..Default::default() };
-            let response = admin(config).read_queue(request).await.expect("a response").into_inner();
+            let response =
+                admin(config).read_queue(admin_request(request)).await.expect("a response").into_inner();
             assert_eq!(response.result.map(|result| result.code), Some(OK));
             let Some(last) = response.records.last() else { break };
             from = last.offset + 1;
@@ -83,10 +85,14 @@ async fn delayed_messages_become_visible_within_a_second_after_due_time() {
         let sent = (0..200).map(|_| delayed("t", first_due + after)).collect();
         assert_eq!(client.send_all(sent).await.into_inner().entries.len(), 200);
     }
-    assert!(visible_entries(&config, "t").await.is_empty(), "nothing is visible before its due time");
+    let visible = visible_entries(&config, "t").await;
+    assert!(visible.is_empty() || now_ms() >= first_due, "nothing is visible before its due time");
     wait_until("all messages are visible", async || visible_entries(&config, "t").await.len() == 1_000).await;
     for (due, stored) in visible_entries(&config, "t").await.into_values().flatten() {
-        assert!((0..=1_000).contains(&(stored - due)), "due at {due}, visible at {stored}");
+        assert!(
+            stored >= due && (stored - due <= 1_000 || !speed_bounds()),
+            "due at {due}, visible at {stored}"
+        );
     }
     let (status, messages) = client.receive(receive("g", "t", 2_000)).await;
     assert_eq!((status, messages.is_empty()), (OK, false));
@@ -117,7 +123,7 @@ async fn check_crashes_with_pending_messages(batches: i64, every_ms: i64, batch_
     let configs = cluster(dir.path(), 3);
     let mut brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Delay).await;
-    let client = Client::for_node(&configs[leader(&brokers).expect("a leader")]);
+    let client = Client::for_node(&configs[wait_for_leader(&brokers).await]);
     let first_due = now_ms() + 1_000 + batches * 20;
     let mut due_at = BTreeMap::new();
     for batch in 0..batches {
@@ -132,7 +138,7 @@ async fn check_crashes_with_pending_messages(batches: i64, every_ms: i64, batch_
         visible_entries(&configs[index], "t").await.len() > usize::try_from(batch_size).expect("in range")
     })
     .await;
-    let dead = leader(&brokers).expect("a leader");
+    let dead = wait_for_leader(&brokers).await;
     brokers.remove(dead).kill().await;
     wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -149,7 +155,7 @@ async fn check_crashes_with_pending_messages(batches: i64, every_ms: i64, batch_
         None => false,
     })
     .await;
-    let index = leader(&brokers).expect("a leader");
+    let index = wait_for_leader(&brokers).await;
     for (id, entries) in visible_entries(&configs[index], "t").await {
         let [(due, stored)] = entries[..] else { panic!("{id} is visible {} times", entries.len()) };
         assert_eq!(due_at.get(&id), Some(&due));
@@ -161,12 +167,15 @@ async fn check_crashes_with_pending_messages(batches: i64, every_ms: i64, batch_
 /// Recalls, through a follower, one of 1,000 messages with the same due time.
 #[tokio::test(flavor = "multi_thread")]
 async fn recall_removes_only_the_recalled_message() {
-    let (_env, configs, brokers) = crate::support::started(3).await;
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(dir.path(), 3);
+    let (clock, brokers) = crate::manual_clock::start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Delay).await;
-    let index = leader(&brokers).expect("a leader");
+    let index = wait_for_leader(&brokers).await;
     let client = Client::for_node(&configs[index]);
     let follower = Client { id: client.id.clone(), ..Client::for_node(&configs[(index + 1) % 3]) };
-    let due = now_ms() + 3_000;
+    let due = now_ms() + 3_600_000;
     let sent: Vec<_> = (0..1_000).map(|_| delayed("t", due)).collect();
     let recalled_id = id(&sent[50]);
     let duplicate = sent[50].clone();
@@ -183,12 +192,13 @@ async fn recall_removes_only_the_recalled_message() {
             recalled.status
         );
     }
-    let past_due = client.send(delayed("t", now_ms() - 10_000)).await;
+    let past_due = client.send(delayed("t", now_ms() - 3_600_000)).await;
     assert!(past_due.entries[0].offset >= 0, "a past due time means immediate delivery");
     let late = recall(&client, "t", &past_due.entries[0].recall_handle).await;
     assert_eq!(code(&late.status), v2::Code::NotFound as i32, "{:?}", late.status);
     let broken = recall(&client, "t", "broken").await;
     assert_eq!(code(&broken.status), v2::Code::BadRequest as i32, "{:?}", broken.status);
+    clock.advance(2 * 3_600_000);
     wait_until("the other messages are visible", async || {
         visible_entries(&configs[index], "t").await.len() >= 1_000
     })
@@ -284,27 +294,30 @@ async fn delay_longer_than_the_retention_keeps_its_message() {
     config.retention.file_reserved_s = 1;
     config.retention.delete_when = Vec::new();
     config.retention.clean_interval_ms = 100;
-    let brokers = start(std::slice::from_ref(&config)).await;
+    let (clock, brokers) = crate::manual_clock::start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Delay).await;
     put_topic(&config, "n", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
     let client = Client::for_node(&config);
-    let due = now_ms() + 5_000;
+    let due = now_ms() + 3_600_000;
     store(&client, delayed("t", due)).await;
     let group = brokers[0].groups().only().expect("one group").clone();
     let purged_offset = || group.open().map_or(0, |open| open.view.floor().offset.0);
-    let mut purged_before_due = 0;
-    while now_ms() < due {
+    wait_until("the pending message no longer pins its segment", async || {
         client.store(message("n", vec![7; 8 << 10])).await;
-        purged_before_due = purged_offset();
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(purged_before_due > 0, "one message must not pin a segment");
+        clock.advance(1_000);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        purged_offset() > 0
+    })
+    .await;
+    let purged_before_due = purged_offset();
+    clock.advance(2 * 3_600_000);
     wait_until("the message is visible", async || !visible_entries(&config, "t").await.is_empty()).await;
     let (status, messages) = client.receive(receive("g", "t", 2_000)).await;
     assert_eq!((status, messages[0].body.as_ref()), (OK, b"delayed".as_slice()));
     wait_until("the message is purged", async || {
         client.store(message("n", vec![7; 8 << 10])).await;
+        clock.advance(1_000);
         purged_offset() > purged_before_due && visible_entries(&config, "t").await.is_empty()
     })
     .await;

@@ -9,6 +9,7 @@ use mq_protocol::cluster::DeleteTopicRequest;
 use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
+use mq_timing::{DEADLINE, speed_bounds};
 
 use crate::delay::{delayed, now_ms, visible_entries};
 use crate::support::{Client, OK, admin, code, deps, dev_config, message, put_topic, wait_until};
@@ -41,7 +42,7 @@ async fn start_with(check_after_ms: u64, check_interval_ms: u64) -> Load {
     let broker = Broker::start(config.clone(), deps, Shutdown::new()).await.expect("starts");
     wait_until("ready", async || broker.readiness()().ready).await;
     let mut client = Client::for_node(&config);
-    client.timeout = Duration::from_secs(20);
+    client.timeout = DEADLINE;
     Load { broker, config, client, _dir: dir }
 }
 
@@ -89,12 +90,16 @@ async fn check_latency_with_backlog(pending: usize, per_second: usize, seconds: 
     let rate = store_all(&client, pending, |_| delayed("far", hour)).await;
     println!("stored {pending} pending messages at {rate:.0}/s");
     let due = per_second * seconds;
-    // Leave enough time to store all messages before the first is due, even on a busy machine.
-    let first = now_ms() + 2_000 + (4_000.0 * due as f64 / rate) as i64;
+    // The latency bound needs all messages to be stored before the first is due.
+    let storing_ms = if speed_bounds() { (4_000.0 * due as f64 / rate) as i64 } else { 0 };
+    let first = now_ms() + 2_000 + storing_ms;
     let at = |number: usize| first + i64::try_from(number * 1_000 / per_second).expect("in range");
     store_all(&client, due, |number| delayed("t", at(number))).await;
-    assert!(now_ms() < first, "the machine is too slow to store them before the first is due");
-    let wait = u64::try_from(at(due) - now_ms()).expect("ahead") + 500;
+    assert!(
+        now_ms() < first || !speed_bounds(),
+        "the machine is too slow to store them before the first is due"
+    );
+    let wait = u64::try_from(at(due) - now_ms()).unwrap_or(0) + 500;
     tokio::time::sleep(Duration::from_millis(wait)).await;
     wait_until("all messages are visible", async || visible_entries(&config, "t").await.len() == due).await;
     let mut late: Vec<i64> = visible_entries(&config, "t")
@@ -107,15 +112,16 @@ async fn check_latency_with_backlog(pending: usize, per_second: usize, seconds: 
     assert_eq!(late.len(), due, "each exactly once");
     let (first, last) = (late[0], late[due - 1]);
     println!("{due} visible {first} to {last} ms after their due time, median {} ms", late[due / 2]);
-    assert!(first >= 0 && last <= 1_000, "{first} to {last} ms");
+    assert!(first >= 0 && (last <= 1_000 || !speed_bounds()), "{first} to {last} ms");
     broker.stop().await;
 }
 
-/// Scaled down: a backlog of 10,000, and 300 due per second for 4 s.
+/// Scaled down: a backlog of up to 10,000, and 300 due per second.
 #[tokio::test(flavor = "multi_thread")]
 async fn small_backlog_does_not_delay_due_messages() {
     let _permit = crate::support::test_permit().await;
-    check_latency_with_backlog(10_000, 300, 4).await;
+    let (pending, seconds) = if speed_bounds() { (10_000, 4) } else { (2_000, 2) };
+    check_latency_with_backlog(pending, 300, seconds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,8 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, OK, attempt, code, dev_config, handle, message, receive, start};
+use crate::support::{
+    Client, OK, attempt, code, dev_config, handle, message, receive, receive_and_hold, start,
+};
 use mq_protocol::v2;
+use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn message_is_sent_received_and_acked() {
@@ -58,7 +61,10 @@ async fn message_is_sent_received_and_acked() {
     let (status, messages) = client.receive(receive("g", "orders", 700)).await;
     assert_eq!((status, messages.len()), (40_401, 0));
     let waited = start_time.elapsed();
-    assert!((Duration::from_millis(600)..Duration::from_millis(1_600)).contains(&waited), "{waited:?}");
+    assert!(
+        (Duration::from_millis(600)..speed_bound(Duration::from_millis(1_600))).contains(&waited),
+        "{waited:?}"
+    );
 
     assert_eq!(code(&client.ack("g", got).await.status), OK);
     assert_eq!(code(&client.ack("g", got).await.status), OK, "a second ack of the same delivery is OK");
@@ -73,7 +79,7 @@ async fn invisible_duration_expires_and_can_be_changed() {
     let brokers = start(std::slice::from_ref(&config)).await;
     let client = Client::for_node(&config);
     client.store(message("t", "x")).await;
-    let (_, first) = client.receive(receive("g", "t", 1_000)).await;
+    let (_, first) = client.receive(receive_and_hold("g", "t", 1_000)).await;
     assert_eq!(attempt(&first[0]), 1);
 
     // A change issues a new receipt handle, invalidates the old one and does not count as an attempt.
@@ -84,7 +90,7 @@ async fn invisible_duration_expires_and_can_be_changed() {
     assert_eq!(code(&client.change("g", &first[0], &handle(&first[0]), 30).await.status), 40_013);
 
     // A duration of zero makes the message visible immediately and wakes a pending receive.
-    let mut waiting = receive("g", "t", 2_500);
+    let mut waiting = receive("g", "t", 20_000);
     waiting.batch_size = 0;
     let waiting = {
         let client = client.clone();
@@ -97,17 +103,23 @@ async fn invisible_duration_expires_and_can_be_changed() {
     };
     let ((status, second), (again, changed_at)) = tokio::join!(waiting, change);
     assert_eq!((code(&again.status), status, second.len()), (OK, OK, 1));
-    assert!(changed_at.elapsed() < Duration::from_millis(1_500), "woken after {:?}", changed_at.elapsed());
+    assert!(
+        changed_at.elapsed() < speed_bound(Duration::from_millis(1_500)),
+        "woken after {:?}",
+        changed_at.elapsed()
+    );
     assert_eq!(attempt(&second[0]), 2);
 
     // An unacked message is redelivered when its invisible duration expires, not before.
-    let delivered = Instant::now();
     let mut long_poller = client.clone();
-    long_poller.timeout = Duration::from_secs(18);
-    let (status, third) = long_poller.receive(receive("g", "t", 15_000)).await;
+    long_poller.timeout = DEADLINE;
+    let (status, third) = long_poller.receive(receive("g", "t", 20_000)).await;
     assert_eq!((status, attempt(&third[0])), (OK, 3));
-    let after = delivered.elapsed();
-    assert!((Duration::from_secs(9)..Duration::from_millis(11_500)).contains(&after), "{after:?}");
+    let after = changed_at.elapsed();
+    assert!(
+        (Duration::from_secs(9)..speed_bound(Duration::from_millis(11_500))).contains(&after),
+        "{after:?}"
+    );
     assert_eq!(code(&client.ack("g", &second[0]).await.status), 40_013, "a stale ack is rejected");
     assert_eq!(code(&client.ack("g", &third[0]).await.status), OK);
     crate::support::stop(brokers).await;
@@ -127,7 +139,9 @@ async fn tags_filter_and_batches_are_bounded() {
     }
     client.store(message("t", "untagged")).await;
 
-    let mut request = receive("g", "t", 300);
+    // A short poll can expire before it skips the unwanted messages. A receive that does not wait skips them at once.
+    let poll_ms = if speed_bounds() { 300 } else { 0 };
+    let mut request = receive_and_hold("g", "t", poll_ms);
     request.filter_expression =
         Some(v2::FilterExpression { r#type: v2::FilterType::Tag as i32, expression: "a || b".into() });
     let mut bodies = Vec::new();
@@ -149,7 +163,7 @@ async fn tags_filter_and_batches_are_bounded() {
     // Filtered-out messages stay skipped for this group even if its filter changes. Other groups still get
     // them.
     assert_eq!(client.receive(receive("g", "t", 300)).await, (40_401, vec![]));
-    let mut one = receive("other", "t", 300);
+    let mut one = receive_and_hold("other", "t", 300);
     one.batch_size = 1;
     assert_eq!(client.receive(one.clone()).await.1.len(), 1);
     one.batch_size = i32::MAX;

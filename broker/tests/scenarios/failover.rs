@@ -9,18 +9,19 @@ use mq_protocol::cluster::DeleteTopicRequest;
 use mq_protocol::v2;
 use mq_runtime::random::Random;
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::DEADLINE;
 use tokio::time::timeout;
 
 use crate::support::{
-    Client, OK, admin, code, deps, digests, join, leader, make_leader, message, put_group, put_topic,
-    receive, stored, wait_until,
+    Client, OK, admin, code, default_waits, deps, digests, join, leader, make_leader, message, put_group,
+    put_topic, receive, receive_and_hold, started_with, stored, wait_for_leader, wait_until,
 };
 
 /// Receives and acks messages until none are left, and returns their bodies.
 pub async fn drain(client: &Client, group: &str) -> Vec<String> {
     let mut bodies = Vec::new();
     loop {
-        let (status, messages) = client.receive(receive(group, "t", 500)).await;
+        let (status, messages) = client.receive(receive_and_hold(group, "t", 500)).await;
         if messages.is_empty() {
             assert_eq!(status, 40_401);
             return bodies;
@@ -49,7 +50,7 @@ async fn run_while_killing<F: Future>(killed: Broker, requests: impl Iterator<It
 async fn lagging_member_is_not_elected_even_if_it_starts_first() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let lagging = (leader(&brokers).expect("a leader") + 1) % 3;
+    let lagging = (wait_for_leader(&brokers).await + 1) % 3;
     brokers.remove(lagging).kill().await;
     let others: Vec<usize> = (0..3).filter(|index| *index != lagging).collect();
     wait_until("the remaining two have a leader", async || leader(&brokers).is_some()).await;
@@ -77,7 +78,7 @@ async fn lagging_member_is_not_elected_even_if_it_starts_first() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_topic_does_not_reappear_through_a_member_that_was_down() {
-    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = started_with(3, |config| config.limits.invisible_ms_min = 1_000).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     for group in ["g", "late"] {
         put_group(&configs[0], group).await;
@@ -88,10 +89,13 @@ async fn deleted_topic_does_not_reappear_through_a_member_that_was_down() {
     }
     // These in-flight messages must not be redelivered in the new incarnation.
     let mut two = receive("g", "t", 1_000);
+    let invisible = Duration::from_secs(4);
     two.batch_size = 2;
+    two.invisible_duration = invisible.try_into().ok();
     let (_, held) = client.receive(two).await;
+    let expired = tokio::time::Instant::now() + invisible + Duration::from_secs(1);
     assert!(!held.is_empty());
-    let down = (leader(&brokers).expect("a leader") + 1) % 3;
+    let down = (wait_for_leader(&brokers).await + 1) % 3;
     let up = (down + 1) % 3;
     brokers.remove(down).stop().await;
     wait_until("the remaining two have a leader", async || leader(&brokers).is_some()).await;
@@ -107,7 +111,7 @@ async fn deleted_topic_does_not_reappear_through_a_member_that_was_down() {
         assert_eq!(drain(&client, group).await, ["new"], "group {group}");
     }
     assert_ne!(code(&client.ack("g", &held[0]).await.status), OK, "belongs to the old incarnation");
-    tokio::time::sleep(Duration::from_secs(10)).await;
+    tokio::time::sleep_until(expired).await;
     assert!(drain(&client, "g").await.is_empty(), "after the invisible duration of the old delivery");
     let all = digests(&configs).await;
     assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
@@ -118,7 +122,7 @@ async fn deleted_topic_does_not_reappear_through_a_member_that_was_down() {
 async fn acknowledged_topic_creation_survives_failover() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     for round in 0..5 {
-        let leader_index = leader(&brokers).expect("a leader");
+        let leader_index = wait_for_leader(&brokers).await;
         let (topic, group) = (format!("t{round}"), format!("g{round}"));
         put_group(&configs[leader_index], &group).await;
         put_topic(&configs[leader_index], &topic, v2::MessageType::Normal).await;
@@ -128,7 +132,7 @@ async fn acknowledged_topic_creation_survives_failover() {
         let route = client.route(&topic).await;
         assert_eq!((code(&route.status), route.message_queues.len()), (OK, 4), "round {round}");
         client.store(message(&topic, "first")).await;
-        let (status, messages) = client.receive(receive(&group, &topic, 1_000)).await;
+        let (status, messages) = client.receive(receive_and_hold(&group, &topic, 1_000)).await;
         assert_eq!((status, messages.len()), (OK, 1), "round {round}");
         brokers.insert(leader_index, join(&configs[leader_index..=leader_index]).await.remove(0));
         wait_until("a leader is elected", async || leader(&brokers).is_some()).await;
@@ -140,7 +144,7 @@ async fn acknowledged_topic_creation_survives_failover() {
 async fn send_until_ok(clients: &[Client], message: &v2::Message, at: usize) -> (i64, String) {
     let start_time = Instant::now();
     for client in clients.iter().cycle().skip(at) {
-        assert!(start_time.elapsed() < Duration::from_secs(20), "no OK for 20 s");
+        assert!(start_time.elapsed() < DEADLINE, "the send never succeeded");
         let request = client.request(v2::SendMessageRequest { messages: vec![message.clone()] });
         let Ok(response) = client.stub.clone().send_message(request).await else { continue };
         let response = response.into_inner();
@@ -158,7 +162,9 @@ async fn send_retried_after_a_lost_response_is_stored_once() {
     // Like an official client, use the same client id at every node.
     let clients: Vec<Client> =
         configs.iter().map(|config| Client { id: "one@client".into(), ..Client::for_node(config) }).collect();
-    let random = Random::seeded(139);
+    let seed = std::env::var("SEED").map_or(139, |seed| seed.parse::<u64>().expect("a number"));
+    println!("SEED={seed}");
+    let random = Random::seeded(seed);
     let (mut originals, mut lost) = (BTreeMap::new(), 0);
     let sent_at = Instant::now();
     send_until_ok(&clients, &message("t", "how long a send takes"), 0).await;
@@ -170,7 +176,7 @@ async fn send_retried_after_a_lost_response_is_stored_once() {
         }
         let message = message("t", format!("{number}"));
         if number == 30 {
-            let leader_index = leader(&brokers).expect("a leader");
+            let leader_index = wait_for_leader(&brokers).await;
             brokers.remove(leader_index).kill().await;
             brokers.insert(leader_index, join(&configs[leader_index..=leader_index]).await.remove(0));
         }
@@ -209,7 +215,7 @@ async fn send_and_receive(client: &Client, count: usize) -> Vec<v2::Message> {
     futures::future::join_all(sends).await;
     let mut held = Vec::new();
     while held.len() < count {
-        let (status, messages) = client.receive(receive("g", "t", 1_000)).await;
+        let (status, messages) = client.receive(receive_and_hold("g", "t", 1_000)).await;
         assert_eq!(status, OK);
         held.extend(messages);
     }
@@ -223,9 +229,8 @@ async fn in_flight_duration_changes_survive_leader_failure() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let leader_index = leader(&brokers).expect("a leader");
-    let client =
-        &Client { timeout: Duration::from_secs(8), ..Client::for_node(&configs[(leader_index + 1) % 3]) };
+    let leader_index = wait_for_leader(&brokers).await;
+    let client = &Client { timeout: DEADLINE, ..Client::for_node(&configs[(leader_index + 1) % 3]) };
     let changes = send_and_receive(client, 300).await.into_iter().map(|mut message| async move {
         let changed = client.change("g", &message, &crate::support::handle(&message), 600).await;
         message.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
@@ -261,19 +266,10 @@ async fn in_flight_acks_survive_leader_failure() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let mut client = Client::for_node(&configs[(leader_index + 1) % 3]);
-    client.timeout = Duration::from_secs(8);
-    let mut held = send_and_receive(&client, MESSAGES).await;
-    // Extend the invisible duration beyond the test, so that nothing is redelivered by timeout.
-    let changes = held.iter().map(|message| async {
-        let handle = crate::support::handle(message);
-        client.change("g", message, &handle, 600).await.receipt_handle
-    });
-    let handles = futures::future::join_all(changes).await;
-    for (message, handle) in held.iter_mut().zip(handles) {
-        message.system_properties.get_or_insert_default().receipt_handle = Some(handle);
-    }
+    client.timeout = DEADLINE;
+    let held = send_and_receive(&client, MESSAGES).await;
     let killed = brokers.remove(leader_index);
     let acks = held.iter().map(|message| async {
         let response = client.ack("g", message).await;
@@ -292,9 +288,9 @@ async fn in_flight_sends_survive_leader_failure() {
     const MESSAGES: usize = 300;
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let mut client = Client::for_node(&configs[(leader_index + 1) % 3]);
-    client.timeout = Duration::from_secs(8);
+    client.timeout = DEADLINE;
     let killed = brokers.remove(leader_index);
     let client = &client;
     let sends = (0..MESSAGES)
@@ -313,8 +309,9 @@ async fn a_native_producer_keeps_the_order_of_a_message_group_when_its_leader_di
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Fifo).await;
     let client = mq_client::Client::builder().brokers(configs.iter().map(|one| one.client_listen.clone()));
-    let producer = client.build().expect("addresses").producer().build().expect("the defaults");
-    let (leader_index, begun) = (leader(&brokers).expect("a leader"), std::cell::Cell::new(0));
+    let producer =
+        client.build().expect("addresses").producer().timeout(DEADLINE).build().expect("the defaults");
+    let (leader_index, begun) = (wait_for_leader(&brokers).await, std::cell::Cell::new(0));
     let sends = (0..300).map(|_| async {
         let number = begun.replace(begun.get() + 1);
         let sent = producer.send(mq_client::Message::new("t", format!("{number}")).message_group("order-1"));
@@ -332,9 +329,9 @@ async fn in_flight_commits_and_recalls_survive_leader_failure() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
     put_topic(&configs[0], "half", v2::MessageType::Transaction).await;
     put_topic(&configs[0], "delay", v2::MessageType::Delay).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let mut client = Client::for_node(&configs[(leader_index + 1) % 3]);
-    client.timeout = Duration::from_secs(8);
+    client.timeout = DEADLINE;
     let client = &client;
     let prepared = (0..MESSAGES).map(|number| async move {
         let half = half_message("half", format!("{number}"));
@@ -368,7 +365,7 @@ fn half_message(topic: &str, body: String) -> v2::Message {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_go_client_gets_an_ack_without_a_quorum_as_a_grpc_error() {
-    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = started_with(3, default_waits).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     let [go, java] =
@@ -376,7 +373,7 @@ async fn only_the_go_client_gets_an_ack_without_a_quorum_as_a_grpc_error() {
     let mut received = Vec::new();
     for body in ["first", "second"] {
         go.store(message("t", body)).await;
-        received.extend(go.receive(receive("g", "t", 5_000)).await.1);
+        received.extend(go.receive(receive_and_hold("g", "t", 5_000)).await.1);
     }
     assert_eq!(code(&go.ack("g", &received[0]).await.status), OK);
     for broker in brokers.drain(1..) {

@@ -1,7 +1,7 @@
 //! Members of one consumer group that subscribe with different filters.
 
 use crate::support::{
-    Client, OK, admin, dev_config, message, put_group, put_topic, receive, start, wait_until,
+    Client, OK, admin, dev_config, message, put_group, put_topic, receive_and_hold, start, wait_until,
 };
 use mq_protocol::cluster::{ContradictingFilters, ListSubscriptionGroupsRequest};
 use mq_protocol::v2;
@@ -25,7 +25,7 @@ async fn conflicting_filters_in_a_group_are_reported() {
             r#type: v2::FilterType::Tag as i32,
             expression: tags.to_owned(),
         }),
-        ..receive("g", "t", 300)
+        ..receive_and_hold("g", "t", 300)
     };
     let conflicts = async || -> Vec<ContradictingFilters> {
         let list = admin(&config).list_subscription_groups(ListSubscriptionGroupsRequest::default()).await;

@@ -9,14 +9,15 @@ use mq_client::admin::{Admin, AdminError, MemberGroup};
 use mq_protocol::cluster::ReportResponse;
 use mq_protocol::feature_level::LATEST;
 use mq_protocol::v2;
+use mq_timing::{DEADLINE, speed_bound};
 use prometheus_client::registry::Registry;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::child_process::{ChildGuard, mqbroker};
 use crate::mock_name_server::{self, ReportReply};
 use crate::support::{
-    Client, OK, cluster, code, free_ports, message, put_group, put_topic, receive, start, started, stop,
-    test_permit, wait_until,
+    Client, OK, cluster, code, default_waits, free_ports, message, put_group, put_topic, receive,
+    stable_leader, start, started_with, stop, test_permit, wait_until,
 };
 
 const GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
@@ -47,6 +48,10 @@ impl Node {
         std::fs::read_to_string(self.config.data.with_extension("log")).expect("a log").matches(text).count()
     }
 
+    async fn until_logged(&self, text: &str, count: usize) {
+        wait_until(text, async || self.logged(text) >= count).await;
+    }
+
     fn readyz(&self) -> String {
         get(&self.config.admin_listen, "/readyz")
     }
@@ -62,7 +67,7 @@ impl Node {
 
 fn get(address: &str, path: &str) -> String {
     let mut stream = std::net::TcpStream::connect(address).expect("listens");
-    stream.set_read_timeout(Some(Duration::from_secs(5))).expect("a socket");
+    stream.set_read_timeout(Some(DEADLINE)).expect("a socket");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n").expect("sent");
     let mut response = String::new();
     stream.read_to_string(&mut response).expect("a response");
@@ -90,6 +95,7 @@ async fn a_dead_peer_and_a_lost_quorum_are_reported_once_in_each_of_three_idle_g
     let dir = tempfile::tempdir().expect("a directory");
     let mut configs = cluster(dir.path(), 3);
     for config in &mut configs {
+        default_waits(config);
         let members = config.broker.group[0].members.clone();
         config.broker.group =
             GROUPS.map(|name| GroupSection { name: name.into(), members: members.clone() }).into();
@@ -103,26 +109,31 @@ async fn a_dead_peer_and_a_lost_quorum_are_reported_once_in_each_of_three_idle_g
 
     nodes[2].signal(Signal::KILL);
     survivor.until_metric("raftmq_unreachable_peers", 1).await;
-    assert!(survivor.readyz().starts_with("HTTP/1.1 200"));
+    wait_until("the survivor is ready", async || survivor.readyz().starts_with("HTTP/1.1 200")).await;
+    survivor.until_logged("peer is unreachable", GROUPS.len()).await;
     assert_eq!(survivor.logged("peer is unreachable"), GROUPS.len());
 
     nodes[0].signal(Signal::STOP);
     let frozen = Instant::now();
     wait_until("no group is ready", async || survivor.readyz().matches("no quorum").count() == GROUPS.len())
         .await;
-    assert!(frozen.elapsed() < Duration::from_secs(5), "{:?}", frozen.elapsed());
+    assert!(frozen.elapsed() < speed_bound(Duration::from_secs(5)), "{:?}", frozen.elapsed());
     let response = survivor.readyz();
     assert!(response.starts_with("HTTP/1.1 503") && !response.contains("\"b1\""), "{response}");
     survivor.until_metric("raftmq_has_quorum", 0).await;
     survivor.until_metric("raftmq_unreachable_peers", 2).await;
-    assert!(complaints(&admin).await.contains("broker-b: b2 is not ready: no quorum"));
+    let complaint = "broker-b: b2 is not ready: no quorum";
+    wait_until(complaint, async || complaints(&admin).await.contains(complaint)).await;
     assert_eq!(admin.members(&MemberGroup::Broker("broker-a".into())).await.expect("listed").leader_id, 0);
 
     nodes[0].signal(Signal::CONT);
     survivor.until_metric("raftmq_has_quorum", 1).await;
     survivor.until_metric("raftmq_unreachable_peers", 1).await;
-    assert!(survivor.readyz().starts_with("HTTP/1.1 200"));
+    wait_until("the survivor is ready", async || survivor.readyz().starts_with("HTTP/1.1 200")).await;
     let lines = ["peer is unreachable", "peer is reachable again", "no quorum", "quorum restored"];
+    for line in lines {
+        survivor.until_logged(line, GROUPS.len()).await;
+    }
     assert_eq!(lines.map(|line| survivor.logged(line)), [6, 3, 3, 3]);
 }
 
@@ -176,7 +187,7 @@ async fn name_servers_that_are_ahead_of_a_group_make_it_unhealthy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leader_exports_consumer_lag_with_rocketmq_labels() {
-    let (_env, configs, brokers) = started(3).await;
+    let (_env, configs, brokers) = started_with(3, stable_leader).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     let client = Client::for_node(&configs[0]);

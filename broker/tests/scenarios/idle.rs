@@ -8,8 +8,8 @@ use crate::mock_name_server::{self, SPREAD_TOPIC};
 use crate::polling_groups::{separate_groups, start_with_topic, wait_for_route};
 use crate::pop::bodies;
 use crate::support::{
-    Client, OK, admin, code, dev_config, digests, message, put_group, put_topic, receive, resource, start,
-    stop, test_permit, wait_until,
+    Client, OK, admin, code, dev_config, digests, message, put_group, put_topic, receive_and_hold, resource,
+    stable_leader, start, started_with, stop, test_permit, wait_until,
 };
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use futures::{FutureExt as _, future};
@@ -17,21 +17,34 @@ use mq_broker::group::consume::ConsumeService;
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::{DeleteSubscriptionGroupRequest, DeleteTopicRequest, GetConfigRequest};
 use mq_protocol::v2;
+use mq_timing::{DEADLINE, speed_bound};
+
+/// The longest poll that a broker can be configured to allow.
+const POLL_MS: u64 = 60_000;
+
+fn allow_long_polls(config: &mut Config) {
+    config.limits.poll_ms_max = POLL_MS;
+}
+
+/// Returns a speed bound that stays below the poll time, so that an expired poll does not pass as a woken one.
+fn wake_limit(seconds: u64) -> Duration {
+    speed_bound(Duration::from_secs(seconds)).min(Duration::from_millis(POLL_MS / 2))
+}
 
 /// Fifty consumers long-poll an empty topic.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_consumers_write_nothing_to_the_log() {
-    let (_env, configs, brokers) = crate::support::started(3).await;
+    let (_env, configs, brokers) = started_with(3, stable_leader).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     let client = Client::for_node(&configs[0]);
     let log_ends =
         || brokers.iter().map(|broker| broker.groups().only().expect("one group").raft.status().log_end.0);
-    client.receive(receive("g", "t", 0)).await;
+    client.receive(receive_and_hold("g", "t", 0)).await;
     wait_until("all members have the subscription", async || log_ends().min() == log_ends().max()).await;
     let before: Vec<u64> = log_ends().collect();
     for _ in 0..2 {
-        let polls = (0..50).map(|_| client.receive(receive("g", "t", 1_500)));
+        let polls = (0..50).map(|_| client.receive(receive_and_hold("g", "t", 1_500)));
         let responses = futures::future::join_all(polls).await;
         assert!(responses.iter().all(|(code, messages)| (*code, messages.len()) == (40_401, 0)));
     }
@@ -44,7 +57,7 @@ fn consumer_of(broker: &Broker) -> &ConsumeService {
 }
 
 fn patient(config: &Config) -> Client {
-    Client { timeout: Duration::from_secs(30), ..Client::for_node(config) }
+    Client { timeout: DEADLINE, ..Client::for_node(config) }
 }
 
 /// Keeps `waiting` receives open on the first node while `count` messages go to the broker groups one by one. Returns
@@ -56,7 +69,7 @@ async fn cost_per_message(configs: &[Config], waiting: usize, count: usize, mete
     let acked = &tokio::sync::Semaphore::new(0);
     let consume = |_| async move {
         loop {
-            for message in client.receive(receive("g", SPREAD_TOPIC, 20_000)).await.1 {
+            for message in client.receive(receive_and_hold("g", SPREAD_TOPIC, POLL_MS)).await.1 {
                 assert_eq!(code(&client.ack("g", &message).await.status), OK);
                 acked.add_permits(1);
             }
@@ -65,11 +78,13 @@ async fn cost_per_message(configs: &[Config], waiting: usize, count: usize, mete
     let produce = async {
         let mut before = 0.0;
         tokio::time::sleep(Duration::from_millis(300 + waiting as u64)).await;
+        // This receive queues behind the others, whose first selections must not be counted.
+        client.receive(receive_and_hold("g", SPREAD_TOPIC, 0)).await;
         // The first round opens the connections.
         for (number, producer) in producers.iter().cycle().take(producers.len() + count).enumerate() {
             before = if number == producers.len() { meter() } else { before };
             producer.store(message(SPREAD_TOPIC, "x")).await;
-            let delivered = tokio::time::timeout(Duration::from_secs(4), acked.acquire()).await;
+            let delivered = tokio::time::timeout(wake_limit(4), acked.acquire()).await;
             delivered.expect("a receive is woken").expect("open").forget();
         }
         (meter() - before) / count as f64
@@ -83,6 +98,7 @@ async fn cost_per_message(configs: &[Config], waiting: usize, count: usize, mete
 
 async fn start_groups(dir: &std::path::Path, count: usize) -> (Vec<Config>, Vec<Broker>) {
     let mut configs = separate_groups(dir, count);
+    configs.iter_mut().for_each(allow_long_polls);
     mock_name_server::serve(&mut configs, Default::default()).await;
     let brokers = start_with_topic(&configs).await;
     wait_for_route(&configs[0], count).await;
@@ -148,18 +164,23 @@ async fn store_in_queue(client: &Client, id: i32, sequence: u64) {
 /// Each receive begins to wait after those that cannot take its message.
 #[tokio::test(flavor = "multi_thread")]
 async fn message_wakes_a_receive_that_can_take_it() {
-    let (_env, configs, brokers) = crate::support::started(1).await;
+    let (_env, configs, brokers) = started_with(1, allow_long_polls).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     let client = &patient(&configs[0]).with("x-mq-no-forward", "1");
     let assigned = |group, id| {
-        let mut request = v2::ReceiveMessageRequest { auto_renew: true, ..receive(group, "t", 20_000) };
+        let mut request =
+            v2::ReceiveMessageRequest { auto_renew: true, ..receive_and_hold(group, "t", POLL_MS) };
         request.message_queue.get_or_insert_default().id = id;
         request
     };
-    let mut filtered = receive("filters", "t", 20_000);
+    let mut filtered = receive_and_hold("filters", "t", POLL_MS);
     filtered.filter_expression = Some(v2::FilterExpression { r#type: 1, expression: "absent".into() });
-    let idle = [assigned("queues", 0), filtered, receive("cancelled", "t", 20_000)];
-    let woken = [assigned("queues", 2), receive("cancelled", "t", 20_000), receive("other", "t", 20_000)];
+    let idle = [assigned("queues", 0), filtered, receive_and_hold("cancelled", "t", POLL_MS)];
+    let woken = [
+        assigned("queues", 2),
+        receive_and_hold("cancelled", "t", POLL_MS),
+        receive_and_hold("other", "t", POLL_MS),
+    ];
     let (mut open, mut count) = ([Vec::new(), Vec::new()], 0);
     for (open, requests) in open.iter_mut().zip([idle, woken]) {
         for request in requests {
@@ -176,7 +197,7 @@ async fn message_wakes_a_receive_that_can_take_it() {
     drop(idle.pop());
     wait_until("it is cancelled", async || consumer_of(&brokers[0]).receives() == count - 1).await;
     store_in_queue(client, 2, 1).await;
-    let responses = tokio::time::timeout(Duration::from_secs(5), future::join_all(woken)).await;
+    let responses = tokio::time::timeout(wake_limit(5), future::join_all(woken)).await;
     for (_, messages) in responses.expect("all are woken") {
         assert_eq!(bodies(&messages), ["queue 2"]);
     }
@@ -187,13 +208,14 @@ async fn message_wakes_a_receive_that_can_take_it() {
 /// The broker has not noticed that the client gave up its first attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_receive_behind_another_gets_the_messages_of_its_first_attempt() {
-    let (_env, configs, brokers) = crate::support::started(1).await;
+    let (_env, configs, brokers) = started_with(1, allow_long_polls).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     crate::support::put_ordered_group(&configs[0], "g").await;
     let (client, consumer) = (patient(&configs[0]), consumer_of(&brokers[0]));
     let mut calls = Vec::new();
     for id in ["retried", "other", "retried"] {
-        let request = v2::ReceiveMessageRequest { attempt_id: Some(id.into()), ..receive("g", "t", 20_000) };
+        let request =
+            v2::ReceiveMessageRequest { attempt_id: Some(id.into()), ..receive_and_hold("g", "t", POLL_MS) };
         let mut call = client.receive(request).boxed();
         let count = calls.len() + 1;
         tokio::select! {
@@ -203,7 +225,7 @@ async fn retried_receive_behind_another_gets_the_messages_of_its_first_attempt()
     }
     client.store(message("t", "m")).await;
     let other = calls.remove(1);
-    let responses = tokio::time::timeout(Duration::from_secs(8), future::join_all(calls)).await;
+    let responses = tokio::time::timeout(wake_limit(8), future::join_all(calls)).await;
     for (_, messages) in responses.expect("both attempts return") {
         assert_eq!((bodies(&messages), crate::support::attempt(&messages[0])), (vec!["m".to_owned()], 1));
     }
@@ -213,7 +235,7 @@ async fn retried_receive_behind_another_gets_the_messages_of_its_first_attempt()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pulls_are_woken_only_by_their_queue() {
-    let (_env, configs, brokers) = crate::support::started(1).await;
+    let (_env, configs, brokers) = started_with(1, allow_long_polls).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     let (client, consumer) = (&patient(&configs[0]).with("x-mq-no-forward", "1"), consumer_of(&brokers[0]));
@@ -237,7 +259,7 @@ async fn pulls_are_woken_only_by_their_queue() {
         store_in_queue(client, 1, 11).await;
     };
     let all = future::join(future::join_all((0..50).map(pull)), produce);
-    tokio::time::timeout(Duration::from_secs(15), all).await.expect("all are woken");
+    tokio::time::timeout(wake_limit(15), all).await.expect("all are woken");
     stop(brokers).await;
 }
 
@@ -263,7 +285,7 @@ async fn deleted_topics_and_groups_leave_nothing_behind() {
         for number in 0..10 {
             client.store(message(&topic, format!("{number}"))).await;
         }
-        let (status, messages) = client.receive(receive(&group, &topic, 1_000)).await;
+        let (status, messages) = client.receive(receive_and_hold(&group, &topic, 1_000)).await;
         assert_eq!(status, OK);
         for message in messages.iter().skip(3) {
             assert_eq!(code(&client.ack(&group, message).await.status), OK, "three stay in flight");

@@ -1,15 +1,15 @@
 //! Any accepted message, whatever its size, can be retried, delayed, committed and dead-lettered, and keeps
 //! its origin.
 
-use std::time::Duration;
-
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
 use mq_protocol::v2;
+use mq_timing::DEADLINE;
 
 use crate::lookup::{by_key, find, id_of};
 use crate::pop::{duration, forward, put};
 use crate::support::{
-    Client, OK, attempt, cluster, code, message, put_group, put_topic, receive, resource, start, wait_until,
+    Client, OK, attempt, cluster, code, message, put_group, put_topic, receive, receive_and_hold, resource,
+    start, wait_until,
 };
 
 /// Returns a message of the maximum size: a 4 MiB body and 16 KiB across 128 properties, the tag and the
@@ -61,7 +61,7 @@ async fn largest_message_is_retried_delayed_committed_and_dead_lettered_intact()
         put(&config, group).await;
     }
     put_group(&config, "reader").await;
-    let client = Client { timeout: Duration::from_secs(10), ..Client::for_node(&config) };
+    let client = Client { timeout: DEADLINE, ..Client::for_node(&config) };
     for (topic, kind) in kinds {
         let mut sent = largest(topic);
         let system = sent.system_properties.get_or_insert_default();
@@ -85,7 +85,7 @@ async fn largest_message_is_retried_delayed_committed_and_dead_lettered_intact()
         }
         let group = format!("g-{topic}");
         let short =
-            v2::ReceiveMessageRequest { invisible_duration: duration(500), ..receive(&group, topic, 6_000) };
+            v2::ReceiveMessageRequest { invisible_duration: duration(500), ..receive(&group, topic, 20_000) };
         for number in 1..=3 {
             let (status, got) = client.receive(short.clone()).await;
             assert_eq!((status, got.iter().map(attempt).collect::<Vec<_>>()), (OK, vec![number]), "{topic}");
@@ -126,7 +126,7 @@ async fn dead_letters_are_found_by_their_key() {
     }
     let mut forwarded = 0;
     while forwarded < 10 {
-        let (status, got) = client.receive(receive("g", "t", 1_000)).await;
+        let (status, got) = client.receive(receive_and_hold("g", "t", 1_000)).await;
         assert_eq!(status, OK);
         for message in got {
             assert_eq!(forward(&client, "g", &message).await, OK);

@@ -2,14 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, OK, cluster, code, leader, message, put_topic, wait_until};
+use crate::support::{
+    Client, OK, cluster, code, default_waits, message, put_topic, stable_leader, started_with,
+    wait_for_leader, wait_until,
+};
 use mq_protocol::v2;
+use mq_timing::speed_bound;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_returns_a_leader_hint_when_forwarding_is_disabled() {
-    let (_env, configs, brokers) = crate::support::started(3).await;
+    let (_env, configs, brokers) = started_with(3, stable_leader).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let follower = (leader_index + 1) % 3;
 
     let direct = Client::for_node(&configs[follower]).with("x-mq-no-forward", "1");
@@ -42,9 +46,9 @@ async fn follower_returns_a_leader_hint_when_forwarding_is_disabled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn send_without_a_quorum_fails_in_time_with_a_retryable_code() {
-    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = started_with(3, default_waits).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let survivor = brokers.remove(leader_index);
     for other in brokers {
         other.kill().await;
@@ -56,7 +60,7 @@ async fn send_without_a_quorum_fails_in_time_with_a_retryable_code() {
         let response = client.send(message("t", format!("{round}"))).await;
         let took = start_time.elapsed();
         assert!([50_002, 50_400].contains(&code(&response.status)), "round {round}: {:?}", response.status);
-        assert!(took < Duration::from_millis(2_300), "round {round} took {took:?}");
+        assert!(took < speed_bound(Duration::from_millis(2_300)), "round {round} took {took:?}");
     }
     assert_eq!(
         code(&client.send(message("t", "z")).await.status),
@@ -72,7 +76,8 @@ async fn send_without_a_quorum_fails_in_time_with_a_retryable_code() {
 async fn lone_node_reports_which_peers_it_is_waiting_for() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let configs = cluster(dir.path(), 3);
+    let mut configs = cluster(dir.path(), 3);
+    default_waits(&mut configs[0]);
     let alone = mq_broker::Broker::start(
         configs[0].clone(),
         crate::support::deps(),

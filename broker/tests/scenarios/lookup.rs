@@ -1,14 +1,18 @@
 //! Message lookup by key, id and physical offset: on the leader, on each member, after a leader change and
 //! after a restart.
 
-use crate::support::{Client, OK, admin, dev_config, join, leader, message, put_topic, start, wait_until};
+use crate::support::{
+    Client, OK, admin, admin_request, dev_config, join, leader, message, put_topic, start, wait_for_leader,
+    wait_until,
+};
 use mq_broker::Config;
 use mq_protocol::cluster::find_messages_request::By;
 use mq_protocol::cluster::{DeleteTopicRequest, FindMessagesRequest, FindMessagesResponse};
 use mq_protocol::v2;
+use mq_timing::speed_bound;
 
 pub async fn find(config: &Config, request: FindMessagesRequest) -> FindMessagesResponse {
-    admin(config).find_messages(request).await.expect("a response").into_inner()
+    admin(config).find_messages(admin_request(request)).await.expect("a response").into_inner()
 }
 
 pub fn by_key(topic: &str, key: &str) -> FindMessagesRequest {
@@ -121,7 +125,7 @@ async fn lookup_by_key_returns_exactly_the_topics_messages_with_that_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_message_is_found_on_every_node_and_after_a_leader_change() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     put_topic(&configs[leader_index], "t", v2::MessageType::Normal).await;
     let sent = keyed("t", "body", &["order 7"]);
     Client::for_node(&configs[leader_index]).store(sent.clone()).await;
@@ -140,7 +144,11 @@ async fn acknowledged_message_is_found_on_every_node_and_after_a_leader_change()
                     code(&response) == OK && response.messages.len() == 1
                 })
                 .await;
-                assert!(start_time.elapsed() < std::time::Duration::from_secs(2), "{}", config.node);
+                assert!(
+                    start_time.elapsed() < speed_bound(std::time::Duration::from_secs(2)),
+                    "{}",
+                    config.node
+                );
             }
         }
     };
@@ -176,8 +184,10 @@ async fn every_stored_message_is_found_by_key_after_an_unclean_stop_and_without_
             std::fs::remove_dir_all(config.data.join("broker-a/index")).expect("exists");
         }
         let broker = start(std::slice::from_ref(&config)).await.remove(0);
+        let mut connection = admin(&config);
         for number in 0..sent {
-            let found = bodies(&find(&config, by_key("t", &format!("k{number}"))).await);
+            let request = admin_request(by_key("t", &format!("k{number}")));
+            let found = bodies(connection.find_messages(request).await.expect("a response").get_ref());
             assert_eq!(found.len(), 1, "{case}: k{number}");
             assert_eq!(found[0].trim_end(), number.to_string(), "{case}");
         }

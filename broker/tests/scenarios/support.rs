@@ -20,9 +20,15 @@ use mq_runtime::clock::SystemClock;
 use mq_runtime::random::Random;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::{Backend, OsFileSystem};
+use mq_timing::{DEADLINE, NEVER};
 use tonic::transport::{Channel, Endpoint};
 
 pub const OK: i32 = 20_000;
+
+/// How long a broker waits for a leader or a commit. This is the largest leader wait that it accepts.
+const BROKER_WAIT_MS: u64 = 10_000;
+/// Longer than [`BROKER_WAIT_MS`], so that the broker's response arrives first.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Limits how many scenarios run concurrently, because they measure time on a shared machine. Scenarios spend
 /// about 90 % of their time waiting.
@@ -39,10 +45,28 @@ pub struct TestEnv {
 
 /// Starts a broker group of `count` nodes in a temporary directory and waits for a leader.
 pub async fn started(count: usize) -> (TestEnv, Vec<Config>, Vec<Broker>) {
+    started_with(count, |_| {}).await
+}
+
+/// Like [`started`], with `edit` applied to every config.
+pub async fn started_with(count: usize, edit: fn(&mut Config)) -> (TestEnv, Vec<Config>, Vec<Broker>) {
     let env = TestEnv { _permit: test_permit().await, dir: tempfile::tempdir().expect("a directory") };
-    let configs = cluster(env.dir.path(), count);
+    let mut configs = cluster(env.dir.path(), count);
+    configs.iter_mut().for_each(edit);
     let brokers = start(&configs).await;
     (env, configs, brokers)
+}
+
+/// Selects the longest election timeout, for scenarios that an unplanned election would invalidate.
+pub fn stable_leader(config: &mut Config) {
+    config.timers.profile = TimerProfile::Wan;
+}
+
+/// Restores the default waits for a leader and a commit, for scenarios in which they expire.
+pub fn default_waits(config: &mut Config) {
+    let defaults = Config::default().limits;
+    config.limits.leader_wait_ms_max = defaults.leader_wait_ms_max;
+    config.limits.commit_wait_ms_max = defaults.commit_wait_ms_max;
 }
 
 pub async fn stop(brokers: Vec<Broker>) {
@@ -82,6 +106,10 @@ pub fn cluster(dir: &Path, count: usize) -> Vec<Config> {
         config.broker.group = vec![GroupSection { name: "broker-a".into(), members: members.clone() }];
         config.timers.profile = TimerProfile::Test;
         config.log.segment_size = 64 << 20;
+        config.limits.commit_wait_ms_max = BROKER_WAIT_MS;
+        if count > 1 {
+            config.limits.leader_wait_ms_max = BROKER_WAIT_MS;
+        }
         config
     };
     members.iter().map(config).collect()
@@ -106,7 +134,7 @@ pub fn dev_config(dir: &Path) -> Config {
 /// Starts the brokers of a group and waits until one of them leads.
 pub async fn start(configs: &[Config]) -> Vec<Broker> {
     let brokers = join(configs).await;
-    wait_until("a leader is ready", async || leader(&brokers).is_some()).await;
+    wait_for_leader(&brokers).await;
     brokers
 }
 
@@ -127,6 +155,17 @@ pub fn leader(brokers: &[Broker]) -> Option<usize> {
     brokers.iter().position(|broker| broker.groups().iter().all(|group| group.leads()))
 }
 
+/// Returns the index of the leader in `brokers`, after waiting for any election in progress.
+pub async fn wait_for_leader(brokers: &[Broker]) -> usize {
+    let mut found = None;
+    wait_until("a leader is ready", async || {
+        found = leader(brokers);
+        found.is_some()
+    })
+    .await;
+    found.expect("a leader")
+}
+
 /// Transfers leadership until `brokers[index]` is the leader.
 pub async fn make_leader(configs: &[Config], brokers: &[Broker], index: usize) {
     wait_until("the member leads", async || {
@@ -142,15 +181,14 @@ pub async fn make_leader(configs: &[Config], brokers: &[Broker], index: usize) {
     .await;
 }
 
-/// Polls `condition` until it holds. Panics after 20 s.
+/// Polls `condition` until it holds. Panics after [`DEADLINE`].
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start_time = Instant::now();
     while !condition().await {
-        assert!(
-            start_time.elapsed() < Duration::from_secs(20),
-            "timed out after 20 s waiting until {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert!(start_time.elapsed() < DEADLINE, "timed out waiting until {description}");
+        // Long waits poll less often, which leaves the CPU to the brokers.
+        let pause = (start_time.elapsed() / 20).clamp(Duration::from_millis(10), Duration::from_millis(50));
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -162,6 +200,13 @@ pub fn admin(config: &Config) -> BrokerAdminClient<Channel> {
     BrokerAdminClient::new(channel(&config.api_listen)).max_decoding_message_size(64 << 20)
 }
 
+/// Builds an admin request with a deadline. Without one, the broker allows only 3 s.
+pub fn admin_request<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(REQUEST_TIMEOUT);
+    request
+}
+
 pub async fn put_topic(config: &Config, name: &str, message_type: v2::MessageType) {
     let request = PutTopicRequest {
         name: name.into(),
@@ -169,13 +214,14 @@ pub async fn put_topic(config: &Config, name: &str, message_type: v2::MessageTyp
         message_type: Some(message_type as u32),
         ..PutTopicRequest::default()
     };
-    let result = admin(config).put_topic(request).await.expect("a response").into_inner();
+    let result = admin(config).put_topic(admin_request(request)).await.expect("a response").into_inner();
     assert_eq!(result.code, OK, "{}", result.message);
 }
 
 pub async fn put_group(config: &Config, name: &str) {
     let request = PutSubscriptionGroupRequest { name: name.into(), ..Default::default() };
-    let result = admin(config).put_subscription_group(request).await.expect("a response").into_inner();
+    let result =
+        admin(config).put_subscription_group(admin_request(request)).await.expect("a response").into_inner();
     assert_eq!(result.code, OK, "{}", result.message);
 }
 
@@ -183,14 +229,16 @@ pub async fn put_group(config: &Config, name: &str) {
 pub async fn put_ordered_group(config: &Config, name: &str) {
     let request =
         PutSubscriptionGroupRequest { name: name.into(), ordered: Some(true), ..Default::default() };
-    let result = admin(config).put_subscription_group(request).await.expect("a response").into_inner();
+    let result =
+        admin(config).put_subscription_group(admin_request(request)).await.expect("a response").into_inner();
     assert_eq!(result.code, OK, "{}", result.message);
 }
 
 /// Returns the sum of the topic's maximum queue offsets, queried through the given node.
 pub async fn stored(config: &Config, topic: &str) -> u64 {
     let request = QueueOffsetsRequest { topic: topic.into(), ..Default::default() };
-    let response = admin(config).queue_offsets(request).await.expect("a response").into_inner();
+    let response =
+        admin(config).queue_offsets(admin_request(request)).await.expect("a response").into_inner();
     assert_eq!(response.result.map(|result| result.code), Some(OK));
     response.topic.expect("a topic").queue_info.iter().map(|queue| queue.max_offset).sum()
 }
@@ -207,15 +255,19 @@ pub async fn digests(configs: &[Config]) -> Vec<BTreeMap<String, DigestPart>> {
 
 /// Returns `None` if retention or a topic deletion made the mark outdated.
 async fn digests_at_new_mark(configs: &[Config]) -> Option<Vec<BTreeMap<String, DigestPart>>> {
-    let marked =
-        admin(&configs[0]).mark_digest(MarkDigestRequest::default()).await.expect("a response").into_inner();
+    let marked = admin(&configs[0])
+        .mark_digest(admin_request(MarkDigestRequest::default()))
+        .await
+        .expect("a response")
+        .into_inner();
     assert_eq!(marked.result.as_ref().map(|result| result.code), Some(OK), "{:?}", marked.result);
     let mut all: Vec<BTreeMap<String, DigestPart>> = Vec::new();
     for config in configs {
         let start_time = Instant::now();
         loop {
             let request = ReadDigestRequest { mark: marked.mark, ..Default::default() };
-            let read = admin(config).read_digest(request).await.expect("a response").into_inner();
+            let read =
+                admin(config).read_digest(admin_request(request)).await.expect("a response").into_inner();
             if read.result.as_ref().is_some_and(|result| result.code == OK) {
                 all.push(read.parts.into_iter().map(|part| (part.name.clone(), part)).collect());
                 break;
@@ -223,12 +275,7 @@ async fn digests_at_new_mark(configs: &[Config]) -> Option<Vec<BTreeMap<String, 
             if read.result.as_ref().is_some_and(|result| result.code == v2::Code::PreconditionFailed as i32) {
                 return None;
             }
-            assert!(
-                start_time.elapsed() < Duration::from_secs(20),
-                "no digest from {}: {:?}",
-                config.node,
-                read.result
-            );
+            assert!(start_time.elapsed() < DEADLINE, "no digest from {}: {:?}", config.node, read.result);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -278,7 +325,7 @@ impl Client {
             .max_decoding_message_size(64 << 20)
             .max_encoding_message_size(64 << 20);
         let id = format!("test@1@{address}");
-        Self { stub, id, headers: Vec::new(), timeout: Duration::from_secs(3) }
+        Self { stub, id, headers: Vec::new(), timeout: REQUEST_TIMEOUT }
     }
 
     pub fn for_node(config: &Config) -> Self {
@@ -414,6 +461,11 @@ pub fn receive(group: &str, topic: &str, poll_ms: u64) -> v2::ReceiveMessageRequ
         }),
         ..Default::default()
     }
+}
+
+/// Like [`receive`], with an invisible duration that does not expire during a test.
+pub fn receive_and_hold(group: &str, topic: &str, poll_ms: u64) -> v2::ReceiveMessageRequest {
+    v2::ReceiveMessageRequest { invisible_duration: NEVER.try_into().ok(), ..receive(group, topic, poll_ms) }
 }
 
 /// A connection that passes `grpc-timeout` through. A tonic channel would enforce it on the client side.

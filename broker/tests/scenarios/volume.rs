@@ -4,25 +4,58 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::{GetStatusRequest, TransferLeadershipRequest};
+use mq_broker::Config;
+use mq_protocol::cluster::{GetStatusRequest, GetStatusResponse, TransferLeadershipRequest};
 use mq_protocol::v2;
+use mq_timing::{DEADLINE, speed_bound};
 
 use crate::child_process::{run_on_a_volume, status, wait_until_formed};
 use crate::support::{
-    Client, OK, admin, cluster, code, dev_config, digests, message, put_group, put_topic, receive,
-    test_permit, wait_until,
+    Client, OK, admin, admin_request, cluster, code, dev_config, digests, message, put_group, put_topic,
+    receive_and_hold, stable_leader, test_permit, wait_until,
 };
 
-/// Fills the space that is free now, but not the headroom, which the broker may release before the last write.
+/// Fills the volume, but not the headroom. Free space is measured before each write, because the broker writes too.
 fn fill(volume: &Path) {
     let mut filler =
         std::fs::File::options().create(true).append(true).open(volume.join("filler")).expect("a file");
     let bytes = vec![1; 1 << 20];
-    let stats = rustix::fs::statvfs(volume).expect("statvfs");
-    let mut left = usize::try_from(stats.f_bavail * stats.f_frsize).expect("in range");
-    while left > 0 && filler.write_all(&bytes[..left.min(bytes.len())]).is_ok() {
-        left = left.saturating_sub(bytes.len());
+    loop {
+        let stats = rustix::fs::statvfs(volume).expect("statvfs");
+        let free = usize::try_from(stats.f_bavail * stats.f_frsize).expect("in range");
+        let released = std::fs::metadata(volume.join("headroom")).expect("the headroom").len() == 0;
+        if released || free == 0 || filler.write_all(&bytes[..free.min(bytes.len())]).is_err() {
+            return;
+        }
     }
+}
+
+async fn node_status(config: &Config) -> GetStatusResponse {
+    admin(config).get_status(GetStatusRequest::default()).await.expect("the process is running").into_inner()
+}
+
+/// Waits until the broker has measured a nearly full volume, so that sends cannot outrun its disk monitor.
+async fn wait_until_measured(config: &Config, volume: &Path) {
+    wait_until("the disk usage is measured", async || {
+        let stats = rustix::fs::statvfs(volume).expect("statvfs");
+        let used_percent = (stats.f_blocks - stats.f_bfree) * 100 / stats.f_blocks;
+        used_percent < config.disk.refuse_percent
+            || node_status(config).await.disk_used_percent >= used_percent
+    })
+    .await;
+}
+
+/// Transfers leadership through `config` until it reports `target` as the leader.
+async fn transfer_to(config: &Config, target: u64) {
+    wait_until("the target leads", async || {
+        if status(config).await.leader_id == target {
+            return true;
+        }
+        let request = TransferLeadershipRequest { group: String::new(), target };
+        admin(config).transfer_leadership(admin_request(request)).await.expect("a response");
+        false
+    })
+    .await;
 }
 
 /// The volume fills completely under load. Sends are rejected with a retryable code, acknowledged messages
@@ -51,7 +84,7 @@ async fn full_volume_can_be_drained_and_recovers() {
     let start_time = Instant::now();
     let (mut acknowledged, mut rejected) = (1, 0);
     while rejected < 20 {
-        assert!(start_time.elapsed() < Duration::from_secs(20), "sends were never rejected");
+        assert!(start_time.elapsed() < DEADLINE, "sends were never rejected");
         match client.send(message("t", vec![b'x'; 512])).await.status.expect("a status").code {
             OK => acknowledged += 1,
             42_900 => {
@@ -66,7 +99,7 @@ async fn full_volume_can_be_drained_and_recovers() {
 
     let mut drained = 0;
     while drained < acknowledged {
-        let (receive_code, messages) = client.receive(receive("g", "t", 2_000)).await;
+        let (receive_code, messages) = client.receive(receive_and_hold("g", "t", 2_000)).await;
         assert_eq!(receive_code, OK, "{drained} of {acknowledged} received");
         for message in messages {
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
@@ -79,12 +112,12 @@ async fn full_volume_can_be_drained_and_recovers() {
     std::fs::remove_file(volume.join("filler")).expect("removes the filler");
     let freed_at = Instant::now();
     wait_until("sends resume", async || code(&client.send(message("t", "again")).await.status) == OK).await;
-    assert!(freed_at.elapsed() < Duration::from_secs(30));
+    assert!(freed_at.elapsed() < speed_bound(Duration::from_secs(30)));
     wait_until("the headroom is reserved again", async || {
         std::fs::metadata(volume.join("headroom")).is_ok_and(|found| found.len() == 8 << 20)
     })
     .await;
-    let (_, messages) = client.receive(receive("g", "t", 2_000)).await;
+    let (_, messages) = client.receive(receive_and_hold("g", "t", 2_000)).await;
     assert_eq!(messages.iter().map(|message| message.body.clone()).collect::<Vec<_>>(), ["again"]);
 }
 
@@ -100,43 +133,38 @@ async fn member_with_a_full_volume_transfers_leadership_purges_and_catches_up() 
         config.limits.body_bytes_max = 256 << 10;
         config.disk.headroom_bytes = 16 << 20;
         config.retention.clean_interval_ms = 200;
+        stable_leader(config);
     }
-    let _running: Vec<_> =
+    let running: Vec<_> =
         configs.iter().zip([56, 256, 256]).map(|(one, mib)| run_on_a_volume(one, mib)).collect();
     let (small, large) = (&configs[0], &configs[1]);
     wait_until_formed(&configs).await;
     put_topic(large, "t", v2::MessageType::Normal).await;
     put_group(large, "g").await;
-    wait_until("the member with the small volume leads", async || {
-        let request = TransferLeadershipRequest { group: String::new(), target: 1 };
-        status(small).await.leader_id == 1 || admin(large).transfer_leadership(request).await.is_err()
-    })
-    .await;
+    transfer_to(small, 1).await;
     let (client, mut acknowledged) = (Client::for_node(large), 0);
-    let disk = async || {
-        admin(small)
-            .get_status(GetStatusRequest::default())
-            .await
-            .expect("the process is running")
-            .into_inner()
-    };
+    let disk = async || node_status(small).await;
     let start_time = Instant::now();
     while status(large).await.log_end < status(small).await.log_end + (1 << 20) || !disk().await.disk_closed {
-        assert!(start_time.elapsed() < Duration::from_secs(60), "{acknowledged} sends, {:?}", disk().await);
+        assert!(start_time.elapsed() < DEADLINE, "{acknowledged} sends, {:?}", disk().await);
         let status_code = code(&client.send(message("t", vec![1; 256 << 10])).await.status);
         assert!([OK, 42_900].contains(&status_code), "{status_code}");
         acknowledged += u32::from(status_code == OK);
         tokio::time::sleep(Duration::from_millis(15)).await;
+        wait_until_measured(small, &running[0].1).await;
     }
-    let leader_id = status(large).await.leader_id;
+    let mut leader_id = 0;
+    wait_until("a leader is known", async || {
+        leader_id = status(large).await.leader_id;
+        leader_id != 0
+    })
+    .await;
     assert_ne!(leader_id, 1);
     // Move to a leader that has never had an entry acknowledged by the full member.
-    let request = TransferLeadershipRequest { group: String::new(), target: 5 - leader_id };
-    admin(large).transfer_leadership(request).await.expect("a response");
-    wait_until("the other large member leads", async || status(large).await.leader_id == 5 - leader_id).await;
+    transfer_to(large, 5 - leader_id).await;
 
     while acknowledged > 0 {
-        let (status_code, messages) = client.receive(receive("g", "t", 2_000)).await;
+        let (status_code, messages) = client.receive(receive_and_hold("g", "t", 2_000)).await;
         assert_eq!(status_code, OK, "{acknowledged} are missing");
         for message in messages {
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
