@@ -13,7 +13,7 @@ use crate::array;
 const BROKERS: [&str; 3] = ["b1", "b2", "b3"];
 
 fn mqadmin(broker: &str, args: &str) -> assert_cmd::Command {
-    command(bin_dir().join("mqadmin"), &format!("--broker {broker} {args}"))
+    command(bin_dir().join("mqadmin"), &format!("--broker {broker} --timeout 30s {args}"))
 }
 
 /// Sends the numbers 1 to 30 through `broker` and receives them again.
@@ -21,7 +21,7 @@ fn mqadmin(broker: &str, args: &str) -> assert_cmd::Command {
 fn send_and_receive(broker: &str) {
     let input: String = (1..=30).map(|number| format!("{number}\n")).collect();
     mqadmin(broker, "send --topic orders").write_stdin(input).run();
-    let output = mqadmin(broker, "receive --topic orders --group readers --max 30 --wait 20s").run();
+    let output = mqadmin(broker, "receive --topic orders --group readers --max 30 --wait 60s").run();
     let numbers: Vec<_> = output.lines().map(|line| line.parse().expect("a number")).collect();
     mq_tests::assert_exactly_once(&numbers, 30);
 }
@@ -115,7 +115,8 @@ fn dev_broker_works_when_its_advertised_address_is_closed_or_another_broker() {
     let listeners = ports.map(|port| TcpListener::bind(("127.0.0.1", port)).expect("a free port"));
     let (_mapped, [client, api]) = start_dev(&work.path().join("mapped"), "127.0.0.2", ports, "127.0.0.1");
     // The listeners accept connections but never respond.
-    mqadmin(&api, "status").exits(0, "leader *");
+    let status = wait_for("the broker is healthy", TIMEOUT, || mqadmin(&api, "status").ok().ok());
+    assert!(String::from_utf8_lossy(&status.stdout).contains("leader *"), "{status:?}");
     send_and_receive(&client);
 
     drop(listeners);
@@ -129,10 +130,11 @@ fn dev_broker_works_when_its_advertised_address_is_closed_or_another_broker() {
 
     let producer = Client::builder().brokers([client]).build().expect("valid address").producer();
     let large = Message::new("large", vec![b'x'; BODY_BYTES_MAX]).key("k");
-    block_on(producer.compression(false).build().expect("valid settings").send(large)).expect("stored");
+    block_on(producer.timeout(TIMEOUT).compression(false).build().expect("valid settings").send(large))
+        .expect("stored");
     mqadmin(&api, "queryMsgByKey -t large -k k").run();
     assert_eq!(
-        mqadmin(&api, "receive --topic large --group readers --max 1").run().len(),
+        mqadmin(&api, "receive --topic large --group readers --max 1 --wait 60s").run().len(),
         BODY_BYTES_MAX + 1
     );
 }

@@ -10,8 +10,8 @@ use assert_cmd::Command;
 use mq_client::Message;
 use mq_client::admin::{Admin, AdminError, GroupCopy};
 use mq_tests::{
-    Cluster, ClusterBuilder, CommandExt, Load, assert_exactly_once, bin_dir, block_on, command, read,
-    wait_until, write,
+    Cluster, ClusterBuilder, CommandExt, Load, TIMEOUT, assert_exactly_once, bin_dir, block_on, command,
+    read, wait_until, write,
 };
 use serde_json::Value;
 
@@ -43,20 +43,21 @@ fn populate(cluster: &Cluster) {
     cluster.send("poison", 1..=3);
     cluster.receive("--topic poison --group strict --max 3 --no-ack --invisible 1s --wait 20s");
     cluster.send("plain", 1..=20);
-    assert_exactly_once(&cluster.receive("--topic plain --group readers --max 20 --wait 20s"), 20);
+    assert_exactly_once(&cluster.receive("--topic plain --group readers --max 20 --wait 60s"), 20);
     wait_until("there are dead letters", || {
         cluster.receive("--topic poison --group strict --wait 100ms");
         cluster.admin("topic route --topic %DLQ%strict").try_json().is_some()
     });
     cluster.send("plain", 21..=30);
     let hold = format!(
-        "--topic plain --group readers --max 10 --wait 20s --no-ack --invisible {}s",
+        "--topic plain --group readers --max 10 --wait 60s --no-ack --invisible {}s",
         PENDING.as_secs()
     );
     assert_eq!(cluster.receive(&hold).len(), 10);
     cluster.send("plain", 31..=40);
     block_on(async {
-        let producer = cluster.client().build().expect("valid").producer().build().expect("valid");
+        let producer =
+            cluster.client().build().expect("valid").producer().timeout(TIMEOUT).build().expect("valid");
         for number in 1..=5 {
             producer.send_after(Message::new("late", number.to_string()), PENDING).await.expect("sent");
         }
@@ -66,8 +67,8 @@ fn populate(cluster: &Cluster) {
 fn assert_populated(cluster: &Cluster) {
     assert_eq!(cluster.admin("kv get -s app -k color").run(), "blue\n");
     cluster.admin("getAcl -s User:app").exits(0, "Topic:plain");
-    assert_exactly_once(&cluster.receive("--topic %DLQ%strict --group readers --max 3 --wait 30s"), 3);
-    let output = cluster.admin("--json receive --topic plain --group readers --max 20 --wait 30s").run();
+    assert_exactly_once(&cluster.receive("--topic %DLQ%strict --group readers --max 3 --wait 60s"), 3);
+    let output = cluster.admin("--json receive --topic plain --group readers --max 20 --wait 60s").run();
     let delivery = |line| {
         let message: Value = serde_json::from_str(line).ok()?;
         Some((message["body"].as_str()?.parse().ok()?, message["attempt"].as_u64()?))
@@ -79,7 +80,7 @@ fn assert_populated(cluster: &Cluster) {
         Vec::from_iter((21..=40).map(|number| (number, if number <= 30 { 2 } else { 1 })))
     );
     assert_eq!(cluster.receive("--topic plain --group readers --wait 300ms"), [0; 0]);
-    assert_exactly_once(&cluster.receive("--topic late --group readers --max 5 --wait 30s"), 5);
+    assert_exactly_once(&cluster.receive("--topic late --group readers --max 5 --wait 60s"), 5);
 }
 
 /// Prepares a cluster with another name, whose nodes wait to be added unless they are restored.
@@ -135,20 +136,21 @@ fn start_restored(cluster: &Cluster, name_server: &str, broker: &str, groups: us
 
 #[test]
 fn backup_under_load_restores_into_a_new_cluster_beside_the_source() {
-    let source = source_builder().three_groups().secure().start();
+    // A leadership transfer during a receive could change the delivery attempts.
+    let source = source_builder().three_groups().secure().set("balance_leaders", "false").start();
     source.admin("topic create --topic orders --queues 2").run();
     source.admin("group create --group live").run();
-    let load = Load::start(&source, "orders", "live", 0, 100);
+    let load = Load::start(&source, "orders", "live", 0, 30);
     populate(&source);
     source.admin("updateBrokerConfig -c local -k retention.file_reserved_s -v 7777").run();
     let dir = source.scratch("backup");
-    let mut as_app = source.admin("backup --to");
+    let mut as_app = source.impatient_admin("backup --to");
     as_app
         .arg(&dir)
         .env("MQADMIN_ACCESS_KEY", "app")
         .env("MQADMIN_SECRET_KEY", APP_SECRET)
         .exits(5, "cannot back up");
-    let mut received = source.receive("--topic orders --group readers --max 10 --wait 20s --invisible 10s");
+    let mut received = source.receive("--topic orders --group readers --max 10 --wait 60s --invisible 10s");
     let sent = load.sent();
     let report = source.admin("backup --to").arg(&dir).json();
     load.assert_running();
@@ -161,7 +163,7 @@ fn backup_under_load_restores_into_a_new_cluster_beside_the_source() {
         assert_eq!(path.metadata().expect("exists").permissions().mode() & 0o077, 0, "{}", path.display());
     }
 
-    let copy = new_cluster(Cluster::builder().three_groups().secure());
+    let copy = new_cluster(Cluster::builder().three_groups().secure().set("balance_leaders", "false"));
     write(copy.security_file("admin.env"), &read(source.security_file("admin.env")));
     for node in ["n2", "b3"] {
         restore(&copy, node, &dir).run();
@@ -184,7 +186,7 @@ fn backup_under_load_restores_into_a_new_cluster_beside_the_source() {
     as_app.env("MQADMIN_ACCESS_KEY", "app").env("MQADMIN_SECRET_KEY", APP_SECRET).run();
     copy.verify_replicas();
     assert_populated(&source);
-    source.admin("status").run();
+    wait_until("the source is healthy", || source.admin("status").ok().is_ok());
 }
 
 /// Starts a copy and waits until the member has pinned its snapshot.

@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use mq_protocol::MessageType;
 use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest};
 use mq_protocol::placement::rank;
-use mq_tests::{Cluster, CommandExt, assert_exactly_once, block_on, wait_until};
+use mq_tests::{Cluster, CommandExt, TIMEOUT, assert_exactly_once, block_on, wait_until};
 use serde_json::{Value, json};
 
 use crate::array;
@@ -122,7 +123,7 @@ fn check_extension(cluster: &Cluster) {
     cluster.send("orders", 1..=30);
     let stored = copies(cluster, "topic", "orders", &["messages"]);
     assert!(array(&stored).iter().all(|copy| copy[1] != 0), "{stored}");
-    assert_exactly_once(&cluster.receive("-t orders -g readers --max 30 --wait 10s"), 30);
+    assert_exactly_once(&cluster.receive("-t orders -g readers --max 30 --wait 60s"), 30);
     assert_eq!(readers(), json!([["broker-a", 4, false], ["broker-b", 4, false], ["broker-c", 4, false]]));
 
     assert_eq!(array(&cluster.admin("resetOffsetByTime -g skippers -t orders -s now").json()).len(), 3);
@@ -132,16 +133,17 @@ fn check_extension(cluster: &Cluster) {
 
 fn check_deletion(cluster: &Cluster) {
     cluster.admin("group create -g failing --max-attempts 1").run();
-    let fail_all = "-t orders -g failing --max 30 --wait 10s --no-ack --invisible 1s";
+    // The client drops a delivery that expires on its way.
+    let fail_all = "-t orders -g failing --max 30 --wait 60s --no-ack --invisible 4s";
     assert_exactly_once(&cluster.receive(fail_all), 30);
     wait_for_route(cluster, "%DLQ%failing", 3);
-    assert_exactly_once(&cluster.receive("-t %DLQ%failing -g skippers --max 30 --wait 10s"), 30);
+    assert_exactly_once(&cluster.receive("-t %DLQ%failing -g skippers --max 30 --wait 60s"), 30);
 
     cluster.admin("group delete -g failing").exits(0, "kept topic %DLQ%failing with its 30 messages");
     cluster.admin("group delete -g failing").exits(3, "failing");
     assert_eq!(array(&copies(cluster, "topic", "%DLQ%failing", &[])).len(), 3);
     cluster.admin("group create -g failing").run();
-    assert_exactly_once(&cluster.receive("-t orders -g failing --max 30 --wait 10s"), 30);
+    assert_exactly_once(&cluster.receive("-t orders -g failing --max 30 --wait 60s"), 30);
     cluster.admin("deleteSubGroup -g failing").exits(0, "--delete-dead-letters");
     cluster.admin("deleteSubGroup -g failing --delete-dead-letters").exits(0, "deleted 30 dead letters");
     assert_eq!(copies(cluster, "group", "failing", &[]), json!([]));
@@ -216,11 +218,13 @@ fn an_outage_leaves_a_named_gap() {
     ];
     std::thread::scope(|scope| {
         for (arguments, code, text) in commands {
-            let mut admin = cluster.admin(arguments);
+            // Simultaneous starts would starve the servers of CPU time.
+            std::thread::sleep(Duration::from_millis(50));
+            let mut admin = cluster.impatient_admin(arguments);
             scope.spawn(move || assert!(!admin.exits(code, text).contains("within 0 ms"), "{arguments}"));
         }
         for arguments in ["topic list", "group list", "topicStatus -t wide"] {
-            let mut admin = cluster.admin(arguments);
+            let mut admin = cluster.impatient_admin(arguments);
             scope.spawn(move || {
                 let assert = admin.arg("--json").assert().code(4);
                 let output = assert.get_output();
@@ -252,7 +256,7 @@ fn an_outage_leaves_a_named_gap() {
 fn message_groups_leave_a_deleted_copy_but_not_a_forgotten_broker_group() {
     let (cluster, groups) = (start_with_fragile_group(), ["broker-a", "broker-b", "broker-c"]);
     block_on(async {
-        let admin = cluster.client().build().expect("a client").admin();
+        let admin = cluster.client().build().expect("a client").admin().timeout(TIMEOUT);
         for group in groups {
             let topic = PutTopicRequest {
                 group: group.into(),
@@ -266,28 +270,30 @@ fn message_groups_leave_a_deleted_copy_but_not_a_forgotten_broker_group() {
     });
     assert_eq!(copies(&cluster, "topic", "fifo", &["placement"]), json!(groups.map(|at| json!([at, []]))));
     wait_for_route(&cluster, "fifo", 3);
-    let send = |preferred: [&str; 3]| {
+    let send = |preferred: [&str; 3], timeout: &str| {
         let fits = |key: &String| preferred.is_sorted_by_key(|group| Reverse(rank(group, key)));
         let key = (0..1_000).map(|number| number.to_string()).find(fits).expect("no such message group");
-        let mut send = cluster.admin(&format!("send -t fifo --body 1 --message-group {key}"));
-        send.args(["--timeout", "3s"]).output().expect("failed to run").status.success()
+        let mut send = cluster.impatient_admin(&format!("send -t fifo --body 1 --message-group {key}"));
+        send.args(["--timeout", timeout]).output().expect("failed to run").status.success()
     };
-    assert!(send(groups) && send(["broker-c", "broker-a", "broker-b"]));
+    assert!(send(groups, "60s") && send(["broker-c", "broker-a", "broker-b"], "60s"));
 
     cluster.kill(&["b3"]);
     wait_until("broker-c is forgotten", || {
-        cluster.admin("forgetBrokerGroup -b broker-c").output().expect("failed to run");
+        cluster.impatient_admin("forgetBrokerGroup -b broker-c").output().expect("failed to run");
         let route = cluster.admin("topic route -t fifo").try_json();
         route.is_some_and(|route| array(&route["groups"]).len() == 2)
     });
-    assert!(!send(["broker-c", "broker-a", "broker-b"]), "the message group moved to broker-a");
-    assert!(send(groups));
+    assert!(!send(["broker-c", "broker-a", "broker-b"], "3s"), "the message group moved to broker-a");
+    assert!(send(groups, "60s"));
 
-    assert!(send(["broker-b", "broker-a", "broker-c"]));
+    assert!(send(["broker-b", "broker-a", "broker-c"], "60s"));
     let (group, name) = ("broker-b".into(), "fifo".into());
     let delete = DeleteTopicRequest { group, name, ..Default::default() };
-    block_on(async { cluster.client().build().expect("a client").admin().delete_topic(delete).await })
-        .expect("failed to delete the copy");
-    wait_until("broker-a takes over", || send(["broker-b", "broker-a", "broker-c"]));
-    assert!(!send(["broker-c", "broker-a", "broker-b"]), "the message group moved to broker-a");
+    block_on(async {
+        cluster.client().build().expect("a client").admin().timeout(TIMEOUT).delete_topic(delete).await
+    })
+    .expect("failed to delete the copy");
+    wait_until("broker-a takes over", || send(["broker-b", "broker-a", "broker-c"], "3s"));
+    assert!(!send(["broker-c", "broker-a", "broker-b"], "3s"), "the message group moved to broker-a");
 }

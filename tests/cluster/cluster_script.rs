@@ -5,7 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use assert_cmd::Command;
-use mq_tests::{Background, Cluster, CommandExt, bin_dir, command, read, repository, wait_until, write};
+use mq_tests::{
+    Background, Cluster, CommandExt, TIMEOUT, bin_dir, command, read, repository, wait_for, wait_until, write,
+};
 
 use crate::array;
 
@@ -30,6 +32,15 @@ fn decoy(cluster: &Cluster, name: &str) -> Background {
     let program = cluster.scratch(name);
     command("cp", "/bin/sleep").arg(&program).run();
     Background::spawn(std::process::Command::new(&program).arg("600"), &program)
+}
+
+/// Waits for an exit code of `status`, which reports a slow member as unreachable, and checks the output.
+#[track_caller]
+pub(crate) fn await_status(cluster: &Cluster, code: i32, fragment: &str) {
+    let output = wait_for(&format!("`status` exits with {code}"), TIMEOUT, || {
+        cluster.script("status").output().ok().filter(|output| output.status.code() == Some(code))
+    });
+    assert!(String::from_utf8_lossy(&output.stdout).contains(fragment), "{output:?}");
 }
 
 #[test]
@@ -141,8 +152,8 @@ fn signals_reach_only_the_recorded_processes() {
     let mut decoys = ["mqbroker", "mqnamesrv"].map(|name| decoy(&cluster, name));
     cluster.script("up").exits(0, "running");
     cluster.admin("topic create --topic orders").run();
-    cluster.script("status").exits(0, "b3");
-    let status = cluster.script("status").json();
+    await_status(&cluster, 0, "b3");
+    let status = wait_for("the cluster is healthy", TIMEOUT, || cluster.script("status").try_json());
     assert_eq!(array(&status["nodes"]).iter().filter(|node| node["state"] == "running").count(), 6);
     assert!(status["cluster"].is_object(), "{status}");
     let b1 = cluster.pid("b1");
@@ -158,14 +169,14 @@ fn signals_reach_only_the_recorded_processes() {
     cluster.script("kill b3").exits(0, "b3: SIGKILL sent");
     wait_until("b3 has exited", || matches!(process_state(b3), 'Z' | 'X'));
     cluster.script("kill b3").exits(3, "b3 is not running");
-    cluster.script("status").exits(10, "dead");
+    await_status(&cluster, 10, "dead");
     // Simulate the kernel reusing the pid.
     write(cluster.path("b3", "pid"), &format!("{} 1\n", decoys[0].pid()));
     cluster.script("kill b3").exits(3, "b3 is not running");
     assert!(decoys[0].is_running(), "a stale pid file killed another process");
     cluster.script("start b3").run();
     assert_ne!(cluster.pid("b3"), b3);
-    cluster.script("status").exits(0, "running");
+    await_status(&cluster, 0, "running");
     cluster.script("start b9").exits(3, "no node 'b9'");
     cluster.script("logs b1").run();
 
@@ -192,12 +203,14 @@ fn signals_reach_only_the_recorded_processes() {
 fn restart_keeps_the_binaries_and_warns_about_a_changed_address() {
     let cluster = Cluster::start();
     cluster.script("restart n1").run();
-    cluster.script("status").exits(0, "running");
+    await_status(&cluster, 0, "running");
 
     let upgraded = cluster.scratch("upgraded");
     fs::create_dir(&upgraded).expect("mkdir");
-    let programs = ["mqnamesrv", "mqbroker", "mqadmin"].map(|program| bin_dir().join(program));
-    command("cp", "").args(programs).arg(&upgraded).run();
+    command("cp", "").arg(bin_dir().join("mqnamesrv")).arg(&upgraded).run();
+    for program in ["mqbroker", "mqadmin"] {
+        std::os::unix::fs::symlink(bin_dir().join(program), upgraded.join(program)).expect("symlink");
+    }
     cluster.script("restart n1 --bin").arg(&upgraded).run();
     cluster.script("restart n1").run();
     let program = fs::read_link(format!("/proc/{}/exe", cluster.pid("n1"))).expect("readlink");

@@ -82,7 +82,7 @@ fn restartz(cluster: &Cluster, node: &str) -> String {
 
 #[test]
 fn restart_probe_counts_witnesses_and_is_never_stale() {
-    let cluster = Cluster::builder().pair().start();
+    let cluster = Cluster::builder().pair().timers("test").start();
     let await_safe = |nodes: &[&str]| {
         for node in nodes {
             wait_until("the node may restart", || restartz(&cluster, node).contains(r#""safe":true"#));

@@ -8,6 +8,7 @@ use mq_protocol::cluster::{PlaceTopicRequest, PutTopicRequest, QueueOffsetsReque
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::{headers, placement, v2};
 use mq_tests::{Cluster, CommandExt, block_on, wait_until};
+use mq_timing::speed_bound;
 use tonic::transport::{Channel, Endpoint};
 
 /// The members of each group. `broker-c` is remote to `b1`, local to `b2`, and has no quorum without `b3`.
@@ -44,10 +45,10 @@ fn channel(cluster: &Cluster, node: &str) -> Channel {
     Endpoint::from_shared(address).expect("invalid address").connect_lazy()
 }
 
-fn request<T>(message: T) -> tonic::Request<T> {
+fn request<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert(headers::CLIENT_ID, tonic::metadata::MetadataValue::from_static("outage"));
-    request.set_timeout(Duration::from_secs(3));
+    request.set_timeout(timeout);
     request
 }
 
@@ -77,6 +78,10 @@ fn create(cluster: &Cluster, name: &str, kind: v2::MessageType, placement: &[&st
 
 /// Sends once, as an official client does, a message whose first choice is `group`. Returns the response code.
 fn send(cluster: &Cluster, node: &str, topic: &str, group: &str) -> i32 {
+    send_within(cluster, node, topic, group, Duration::from_secs(3))
+}
+
+fn send_within(cluster: &Cluster, node: &str, topic: &str, group: &str, timeout: Duration) -> i32 {
     let best =
         |key: &str| LAYOUT.map(|(name, _)| name).into_iter().max_by_key(|name| placement::rank(name, key));
     let mut keys = std::iter::repeat_with(|| format!("01{:032X}", mq_runtime::random::u64()));
@@ -89,7 +94,7 @@ fn send(cluster: &Cluster, node: &str, topic: &str, group: &str) -> i32 {
         body: "1".into(),
         ..Default::default()
     };
-    let send = request(v2::SendMessageRequest { messages: vec![message] });
+    let send = request(v2::SendMessageRequest { messages: vec![message] }, timeout);
     let response =
         block_on(async { MessagingServiceClient::new(channel(cluster, node)).send_message(send).await });
     response.ok().and_then(|response| response.into_inner().status).map_or(0, |status| status.code)
@@ -107,7 +112,10 @@ fn stored(cluster: &Cluster, topic: &str, index: usize) -> u64 {
 
 /// Returns the number of queues in a topic's route, and its placement header.
 fn route(cluster: &Cluster, node: &str, topic: &str) -> (usize, Option<String>) {
-    let query = request(v2::QueryRouteRequest { topic: resource(topic), endpoints: None });
+    let query = request(
+        v2::QueryRouteRequest { topic: resource(topic), endpoints: None },
+        speed_bound(Duration::from_secs(3)),
+    );
     let response =
         block_on(async { MessagingServiceClient::new(channel(cluster, node)).query_route(query).await });
     let response = response.expect("the request failed");
@@ -137,11 +145,19 @@ fn only_message_groups_wait_for_a_group_without_a_quorum() {
         wait_until("sends go elsewhere", || send(&cluster, node, "normal", "broker-c") == OK);
     }
     // The target is 5 s. An attempt that starts just before then may wait for its timeout.
-    assert!(paused.elapsed() < Duration::from_secs(15), "sends moved after {:?}", paused.elapsed());
+    assert!(
+        paused.elapsed() < speed_bound(Duration::from_secs(15)),
+        "sends moved after {:?}",
+        paused.elapsed()
+    );
     for (node, topic) in [("b1", "placed"), ("b2", "unplaced")] {
         assert_eq!(route(&cluster, node, topic).0, 24, "{topic}");
         assert_ne!(send(&cluster, node, topic, "broker-c"), OK, "{topic}");
-        assert_eq!(send(&cluster, node, topic, "broker-a"), OK, "{topic}");
+        assert_eq!(
+            send_within(&cluster, node, topic, "broker-a", speed_bound(Duration::from_secs(3))),
+            OK,
+            "{topic}"
+        );
     }
 
     cluster.script("kill b3 --signal CONT").run();

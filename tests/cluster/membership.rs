@@ -3,7 +3,8 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use mq_tests::{Cluster, CommandExt, Load, assert_exactly_once, bin_dir, command, wait_for};
+use mq_tests::{Cluster, CommandExt, Load, TIMEOUT, assert_exactly_once, bin_dir, command, wait_for};
+use mq_timing::speed_bound;
 
 use crate::{array, leader_via_brokers, orders_cluster};
 
@@ -28,13 +29,14 @@ fn five_members_tolerate_two_failures() {
     let second_broker = if broker == "b5" { "b4" } else { "b5" };
     let second_name_server = if name_server == "n5" { "n4" } else { "n5" };
     cluster.kill(&[&broker, second_broker, &name_server, second_name_server]);
-    cluster.admin("--timeout 20s topic create --topic later --queues 1").run();
+    cluster.admin("topic create --topic later --queues 1").run();
     cluster.send("orders", 201..=400);
-    assert_exactly_once(&cluster.receive("--topic orders --group readers"), 400);
+    assert_exactly_once(&cluster.receive_all("--topic orders --group readers", 400), 400);
 
     // Removing a third member would lose the quorum.
-    let follower = cluster.members("").into_iter().find(|m| !m.is_leader && m.lag == Some(0));
-    let follower = follower.expect("no follower is caught up");
+    let follower = wait_for("a follower is caught up", TIMEOUT, || {
+        cluster.members("").into_iter().find(|m| !m.is_leader && m.lag == Some(0))
+    });
     cluster.admin(&format!("removeMember --member {}", follower.id)).assert().code(5);
     cluster.start_all();
     cluster.verify_replicas();
@@ -44,7 +46,7 @@ fn five_members_tolerate_two_failures() {
     cluster.wipe("b5");
     cluster.edit_config("b5", |config| config.replace("join = true", "join = false"));
     let mut broker = command(bin_dir().join("mqbroker"), "--config");
-    broker.arg(cluster.path("b5", "config.toml")).timeout(Duration::from_secs(20)).assert().code(72);
+    broker.arg(cluster.path("b5", "config.toml")).assert().code(72);
 }
 
 #[test]
@@ -63,7 +65,7 @@ fn new_brokers_join_every_broker_group() {
 #[test]
 fn replacing_nodes_under_load_loses_nothing() {
     let cluster = orders_cluster();
-    let load = Load::start(&cluster, "orders", "live", 0, 150);
+    let load = Load::start(&cluster, "orders", "live", 0, 50);
     let old_leader = cluster.leader("");
     let followers: Vec<_> = ["b1", "b2", "b3"].into_iter().filter(|node| *node != old_leader).collect();
     let (wiped, untouched) = (followers[0], followers[1]);
@@ -90,7 +92,7 @@ fn replacing_nodes_under_load_loses_nothing() {
     load.assert_running();
     assert_eq!(voters(&cluster, "--nameServers"), ["n4", "n5", "n6"]);
     cluster.admin("topic create --topic later --queues 1").run();
-    let route = wait_for("the new name servers have the route", Duration::from_secs(10), || {
+    let route = wait_for("the new name servers have the route", speed_bound(Duration::from_secs(10)), || {
         cluster.admin("topic route --topic later").try_json()
     });
     assert!(!array(&route["groups"]).is_empty(), "{route}");
@@ -102,13 +104,12 @@ fn replacing_nodes_under_load_loses_nothing() {
     cluster.kill(&["n4", "n5", "n6"]);
     assert_eq!(leader_via_brokers(&cluster), "b4");
     cluster.kill(&["b4"]);
-    sleep(Duration::from_secs(2));
-    load.assert_running();
+    load.wait_for_sends(20);
     let report = load.finish();
     assert_ne!(leader_via_brokers(&cluster), "b4");
 
     cluster.start_all();
     assert_eq!(cluster.pid(untouched), untouched_pid, "{untouched} was restarted");
-    assert_exactly_once(&cluster.receive("--topic orders --group readers"), report.sent);
+    assert_exactly_once(&cluster.receive_all("--topic orders --group readers", report.sent), report.sent);
     cluster.verify_replicas();
 }

@@ -19,7 +19,9 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
 fn messages_are_inspected_and_redriven() {
-    let cluster = Cluster::builder().three_groups().secure().set("limits.invisible_ms_min", "1000").start();
+    // A leadership transfer during a receive could change the delivery attempts.
+    let builder = Cluster::builder().three_groups().secure().set("balance_leaders", "false");
+    let cluster = builder.set("limits.invisible_ms_min", "1000").start();
     std::thread::scope(|scope| {
         for check in [lag, stored_messages, redrive, ordered_messages, ordered_letters, pending_messages] {
             let cluster = &cluster;
@@ -43,13 +45,13 @@ fn numbers(output: &str) -> Vec<u64> {
 
 /// Returns the lag and the number of messages in flight.
 fn progress(cluster: &Cluster, options: &str) -> (Value, Value) {
-    let report = cluster.admin(&format!("--timeout 20s consumerProgress {options}")).json();
+    let report = cluster.admin(&format!("consumerProgress {options}")).json();
     assert_eq!(report["lag"] == 0, report["lag_ms"] == 0, "{report}");
     (report["lag"].clone(), report["in_flight"].clone())
 }
 
 fn explain(cluster: &Cluster, topic: &str, group: &str, key: &str) -> Value {
-    let report = cluster.admin(&format!("--timeout 20s explain -t {topic} -g {group} -k {key}")).json();
+    let report = cluster.admin(&format!("explain -t {topic} -g {group} -k {key}")).json();
     let [message] = array(&report["messages"]) else { panic!("expected one message: {report}") };
     message.clone()
 }
@@ -62,13 +64,13 @@ fn lag(cluster: &Cluster) {
     let own = "--namespace shop -g slow";
     assert_eq!(progress(cluster, &format!("{own} -t lagging")), (json!(30), json!(0)));
     let receive = "receive --namespace shop -t lagging -g slow";
-    cluster.admin(&format!("{receive} --max 1 --no-ack --invisible 1h --wait 20s")).run();
+    cluster.admin(&format!("{receive} --max 1 --no-ack --invisible 1h --wait 60s")).run();
     assert_eq!(
         progress(cluster, own),
         (json!(30), json!(1)),
         "all broker groups count, whether consumed or not"
     );
-    cluster.admin(&format!("{receive} --max 29 --wait 20s")).run();
+    cluster.admin(&format!("{receive} --max 29 --wait 60s")).run();
     assert_eq!(progress(cluster, own), (json!(1), json!(1)), "acknowledged out of order");
     cluster.admin("consumerProgress").exits(0, "shop%slow");
     cluster.admin(&format!("consumerProgress {own} -s true")).exits(0, "CLIENTS");
@@ -78,7 +80,14 @@ fn lag(cluster: &Cluster) {
 fn stored_messages(cluster: &Cluster) {
     cluster.admin("topic create --topic stored --queues 2").run();
     block_on(async {
-        let producer = cluster.client().build().expect("a client").producer().build().expect("a producer");
+        let producer = cluster
+            .client()
+            .build()
+            .expect("a client")
+            .producer()
+            .timeout(TIMEOUT)
+            .build()
+            .expect("a producer");
         for number in 1..=12 {
             let message = Message::new("stored", number.to_string()).tag(if number % 4 == 0 {
                 "rare"
@@ -90,23 +99,28 @@ fn stored_messages(cluster: &Cluster) {
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
     });
-    let tail = |options: &str| {
-        cluster.admin(&format!("--timeout 20s --json tail -t stored --no-follow {options}")).run()
-    };
+    let tail = |options: &str| cluster.admin(&format!("--json tail -t stored --no-follow {options}")).run();
     assert_eq!(numbers(&tail("--last 5")), [8, 9, 10, 11, 12]);
     assert_eq!(numbers(&tail("--last 2 --filter rare")), [8, 12]);
     let time = &lines(&tail("--last 3"))[0]["stored_ms"];
     assert_eq!(numbers(&tail(&format!("--from {time}"))), [10, 11, 12]);
     assert_eq!(numbers(&tail("--from 1h --max 2")), [1, 2]);
     block_on(async {
-        let producer = cluster.client().build().expect("a client").producer().build().expect("a producer");
+        let producer = cluster
+            .client()
+            .build()
+            .expect("a client")
+            .producer()
+            .timeout(TIMEOUT)
+            .build()
+            .expect("a producer");
         producer.send(Message::new("stored", &b"\x1b[2J\xff\xc2\x9b"[..])).await.expect("stored");
     });
     cluster.admin("tail -t stored --no-follow --last 1").exits(0, r"\u{1b}[2J\xff\u{9b}");
     let last = &lines(&tail("--last 1"))[0];
     assert_eq!(last["body_hex"], "1b5b324affc29b");
     let id = last["message_id"].as_str().expect("an id");
-    let query = format!("--timeout 20s queryMsgById -t stored -i {id}");
+    let query = format!("queryMsgById -t stored -i {id}");
     let piped = cluster.admin(&query).output().expect("mqadmin runs");
     assert!(piped.stdout.ends_with(b"\n\x1b[2J\xff\xc2\x9b\n"), "{piped:?}");
     assert_eq!(cluster.admin(&query).json()[0]["body_hex"], last["body_hex"]);
@@ -121,11 +135,10 @@ fn redrive(cluster: &Cluster) {
     }
     cluster.admin("send -t jobs --key first --tag red --property color=red --body 1").run();
     cluster.send("jobs", 2..=9);
-    assert_exactly_once(&cluster.receive("-t jobs -g healthy --max 9 --wait 20s"), 9);
+    assert_exactly_once(&cluster.receive("-t jobs -g healthy --max 9 --wait 60s"), 9);
     assert_eq!(explain(cluster, "jobs", "healthy", "first")["state"], "acknowledged_or_skipped");
     cluster.receive("-t jobs -g failing --max 9 --wait 20s --no-ack --invisible 1s");
-    let list =
-        |options: &str| cluster.admin(&format!("--timeout 20s dead-letter list -g failing {options}")).json();
+    let list = |options: &str| cluster.admin(&format!("dead-letter list -g failing {options}")).json();
     wait_until("all messages are dead letters", || list("")["pending"] == 9);
     let first = list("--max 5");
     let second = list(&format!("--max 5 --page {}", first["next_page"].as_str().expect("a token")));
@@ -134,27 +147,25 @@ fn redrive(cluster: &Cluster) {
     let letter = letters.iter().find(|letter| letter["keys"] == json!(["first"])).expect("the first message");
     assert_eq!((&letter["topic"], &letter["attempts"]), (&json!("jobs"), &json!(1)));
     assert_eq!(explain(cluster, "jobs", "failing", "first")["state"], "dead_lettered");
-    let read = cluster.admin("receive -t %DLQ%failing -g late --max 1 --wait 20s").json();
+    let read = cluster.admin("receive -t %DLQ%failing -g late --max 1 --wait 60s").json();
     assert_eq!(read["original_topic"], "jobs");
 
-    let run = |options: &str| {
-        cluster.admin(&format!("--timeout 20s dead-letter redrive -g failing {options}")).json()
-    };
+    let run = |options: &str| cluster.admin(&format!("dead-letter redrive -g failing {options}")).json();
     assert_eq!((&run("--all --dry-run")["redriven"], &list("")["pending"]), (&json!(9), &json!(9)));
     let by_id = format!("--id {}", letter["message_id"].as_str().expect("an id"));
     assert_eq!((&run(&by_id)["redriven"], &run(&by_id)["already_redriven"]), (&json!(1), &json!(1)));
     assert_eq!(explain(cluster, "jobs", "failing", "first")["redriven"], true);
-    let again = cluster.admin("receive -t jobs -g failing --filter red --max 1 --wait 20s").json();
+    let again = cluster.admin("receive -t jobs -g failing --filter red --max 1 --wait 60s").json();
     assert_eq!(again["message_id"], letter["message_id"]);
     assert_eq!((&again["attempt"], &again["properties"]), (&json!(1), &json!({ "color": "red" })));
     assert_eq!((&run("--all")["redriven"], &run("--all")["redriven"]), (&json!(8), &json!(0)));
     assert_eq!(list("")["dead_letters"], json!([]));
     assert_eq!(progress(cluster, "-g healthy").0, 0);
-    let mut bodies = cluster.receive("-t jobs -g failing --max 8 --wait 20s");
+    let mut bodies = cluster.receive("-t jobs -g failing --max 8 --wait 60s");
     bodies.push(1);
     assert_exactly_once(&bodies, 9);
     assert_eq!(progress(cluster, "-g failing").0, 0);
-    assert_exactly_once(&cluster.receive("-t jobs -g late"), 9);
+    assert_exactly_once(&cluster.receive_all("-t jobs -g late", 9), 9);
     assert_exactly_once(&numbers(&cluster.admin("--json tail -t jobs --no-follow --last 100").run()), 9);
     cluster.admin("dead-letter redrive -g failing --id unknown").exits(3, "unknown");
 }
@@ -206,9 +217,9 @@ fn ordered_letters(cluster: &Cluster) {
     cluster.admin("group create --group movers --ordered --max-attempts 1").run();
     cluster.admin("send -t moving --body 1 --message-group account").run();
     cluster.receive("-t moving -g movers --max 1 --wait 20s --no-ack --invisible 1s");
-    let pending = || cluster.admin("--timeout 20s dead-letter list -g movers").json()["pending"].clone();
+    let pending = || cluster.admin("dead-letter list -g movers").json()["pending"].clone();
     wait_until("the message is a dead letter", || pending() == 1);
-    let redrive = "--timeout 20s dead-letter redrive -g movers --all";
+    let redrive = "dead-letter redrive -g movers --all";
     cluster.admin(&format!("{topic} --perm 4")).run();
     cluster.admin(redrive).exits(1, "is read-only");
     cluster.admin(&format!("{topic} --perm 6")).run();
@@ -221,13 +232,13 @@ fn pending_messages(cluster: &Cluster) {
     cluster.admin("group create --group patient").run();
     block_on(async {
         let client = cluster.client().build().expect("a client");
-        let producer = client.producer().build().expect("a producer");
+        let producer = client.producer().timeout(TIMEOUT).build().expect("a producer");
         let receipt = producer.send_after(Message::new("later", "x").key("k"), HOUR).await.expect("stored");
         assert_eq!(explain(cluster, "later", "patient", "k")["state"], "not_due");
         producer.recall(&receipt.recall_handle).await.expect("recalled");
         assert_eq!(explain(cluster, "later", "patient", "k")["state"], "recalled");
 
-        let builder = client.producer().transactional(|_| async { Resolution::Unknown });
+        let builder = client.producer().timeout(TIMEOUT).transactional(|_| async { Resolution::Unknown });
         let producer = builder.topic("payments").start().await.expect("started");
         for (key, commits, state) in
             [("kept", true, "no_consumer"), ("undone", false, "transaction_rolled_back")]
@@ -307,7 +318,9 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
             .lines()
             .find_map(|line| line.strip_prefix("admin")?.split_whitespace().next().map(str::to_owned))
     });
-    let admin = |args: &str| command(bin_dir().join("mqadmin"), &format!("--broker {api} {args}")).json();
+    let admin = |args: &str| {
+        command(bin_dir().join("mqadmin"), &format!("--broker {api} --timeout 30s {args}")).json()
+    };
     let state = |id: &str| admin(&format!("explain -t jobs -g own -i {id}"))["messages"][0]["state"].clone();
     let client = Remoting(api.clone());
     for args in ["topic create -t jobs --queues 1", "group create -g own", "group create -g other"] {
@@ -377,7 +390,7 @@ fn lag_counts_before_the_first_delivery() {
     cluster.admin("sendMessage -t spread -b broker-b -k x -p 1").run();
     assert_eq!(progress(&cluster, "-g late -t spread").0, 1, "a copy starts at the oldest message");
     assert_eq!(explain(&cluster, "spread", "late", "x")["state"], "no_consumer");
-    assert_eq!(cluster.receive("-t spread -g late --max 1 --wait 20s"), [1]);
+    assert_eq!(cluster.receive("-t spread -g late --max 1 --wait 60s"), [1]);
 
     cluster.admin("topic create -t empty").run();
     assert!(cluster.receive("-t empty -g fresh").is_empty());
@@ -412,7 +425,7 @@ fn dead_letter_in_another_broker_group_has_one_verdict() {
         wait_until("the undelivered original mentions the letter", || {
             verdict()["reason"].to_string().contains("also a dead letter in broker-a")
         });
-        cluster.receive(&format!("-t {topic} -g own --max 1 --wait 20s"));
+        cluster.receive(&format!("-t {topic} -g own --max 1 --wait 60s"));
         let dead = verdict();
         assert_eq!((&dead["state"], &dead["stored_ms"]), (&json!("dead_lettered"), &original["stored_ms"]));
         shows_dead_letter(&format!("topic={topic}&id={id}&group=own"));

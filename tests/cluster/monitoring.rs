@@ -8,6 +8,7 @@ use std::time::Duration;
 use mq_client::{Client, FilterExpression, Message, Resolution};
 use mq_remoting::{Frame, request, response};
 use mq_tests::{Cluster, CommandExt, block_on, command, repository, wait_until};
+use mq_timing::speed_bound;
 
 use self::prometheus::{Prometheus, program};
 
@@ -41,7 +42,7 @@ fn gauges_follow_the_traffic_and_every_shipped_query_matches_the_scrape() {
         cluster.admin(arguments).run();
     }
     cluster.send("orders", 1..=20);
-    cluster.admin("receive --topic orders --group failing --max 20 --no-ack --invisible 1s").run();
+    cluster.admin("receive --topic orders --group failing --max 20 --wait 20s --no-ack --invisible 1s").run();
     consume_over_remoting(&cluster);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let client = runtime.block_on(async { cluster.client().build().expect("valid settings") });
@@ -132,14 +133,18 @@ fn check_gauges(cluster: &Cluster, prometheus: &Prometheus) {
         assert_eq!(progress["lag"], value("sum(rocketmq_consumer_lag_messages"));
         assert_eq!(progress["in_flight"], value("sum(rocketmq_consumer_inflight_messages"));
         let later_ms = progress["lag_ms"].as_u64().expect("an age");
-        assert!(queued_ms > 0 && age_ms <= later_ms && later_ms < age_ms + 10_000, "{age_ms} ms: {progress}");
+        let staleness_ms = speed_bound(Duration::from_secs(10)).as_secs() * 1_000;
+        assert!(
+            queued_ms > 0 && age_ms <= later_ms && later_ms < age_ms + staleness_ms,
+            "{age_ms} ms: {progress}"
+        );
     }
 }
 
 /// Leaves two delayed messages and a half message pending. Returns the producer, which stays connected.
 async fn send_pending_messages(client: &Client) -> impl Sized + use<> {
     let producer = client.producer().build().expect("valid settings");
-    for delay in [Duration::from_secs(2), HOUR / 2, HOUR / 2] {
+    for delay in [Duration::from_secs(5), HOUR / 2, HOUR / 2] {
         producer.send_after(Message::new("reminders", "x"), delay).await.expect("stored");
     }
     let producer = client.producer().transactional(|_| async { Resolution::Unknown });

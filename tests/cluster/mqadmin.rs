@@ -1,7 +1,6 @@
 //! `mqadmin` commands against a real cluster.
 
 use std::process::Command;
-use std::time::Duration;
 
 use mq_tests::{Background, Cluster, CommandExt, TIMEOUT, bin_dir, command, wait_for, wait_until};
 use serde_json::{Value, json};
@@ -114,14 +113,12 @@ fn cluster_and_broker_options_limit_the_scope() {
     let (mut second_broker, second) = start_single_broker(&cluster, "local", 0, &["-n", &name_servers]);
     let (mut staging_broker, staging) = start_single_broker(&cluster, "staging", 3, &[]);
     let admin = |args: &str| {
-        let mut admin = command(bin_dir().join("mqadmin"), "--namesrv");
+        let mut admin = command(bin_dir().join("mqadmin"), "--timeout 30s --namesrv");
         admin.arg(&name_servers).args(args.split_whitespace());
         admin
     };
     let without_name_servers = |args: &str| command(bin_dir().join("mqadmin"), args);
-    wait_for("broker-b is registered", Duration::from_secs(30), || {
-        admin("topicList").run().contains("broker-b").then_some(())
-    });
+    wait_until("broker-b is registered", || admin("topicList").run().contains("broker-b"));
 
     admin("updateTopic -c local -t scoped").exits(0, "broker-b");
     admin("updateSubGroup -c local -g scoped").run();

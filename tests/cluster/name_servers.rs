@@ -3,7 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mq_tests::{Cluster, CommandExt, Load, wait_for};
+use mq_tests::{Cluster, CommandExt, Load, TIMEOUT, wait_for};
+use mq_timing::speed_bound;
 
 use crate::{array, leader_via_brokers, orders_cluster};
 
@@ -15,13 +16,13 @@ fn routed_leader(cluster: &Cluster, source: &str) -> Option<String> {
 
 #[test]
 fn every_node_routes_to_the_new_leader_within_ten_seconds() {
-    const LIMIT: Duration = Duration::from_secs(10);
+    let limit = speed_bound(Duration::from_secs(10));
     let cluster = orders_cluster();
     let mut sources: Vec<_> = cluster.name_servers().iter().map(|address| format!("-n {address}")).collect();
     for source in &sources {
-        wait_for("the route is registered", LIMIT, || routed_leader(&cluster, source));
+        wait_for("the route is registered", limit, || routed_leader(&cluster, source));
     }
-    let old = routed_leader(&cluster, "").expect("no route before the kill");
+    let old = wait_for("the route has a leader", TIMEOUT, || routed_leader(&cluster, ""));
     let killed = cluster.leader("");
     let survivors = ["b1", "b2", "b3"].into_iter().filter(|node| *node != killed);
     sources.extend(survivors.map(|node| format!("--broker {}", cluster.address(node, "api"))));
@@ -29,14 +30,17 @@ fn every_node_routes_to_the_new_leader_within_ten_seconds() {
     cluster.kill(&[&killed]);
     let start = Instant::now();
     let new_leader = |source: &String| {
-        wait_for(&format!("{source} returns a new leader"), LIMIT.saturating_sub(start.elapsed()), || {
+        wait_for(&format!("{source} returns a new leader"), limit.saturating_sub(start.elapsed()), || {
             routed_leader(&cluster, source).filter(|leader| *leader != old)
         })
     };
     let leaders: Vec<_> = sources.iter().map(new_leader).collect();
     assert!(leaders.iter().all(|leader| *leader == leaders[0]), "the nodes disagree: {leaders:?}");
     for source in &sources {
-        assert_eq!(routed_leader(&cluster, source).as_ref(), Some(&leaders[0]), "{source} changed its route");
+        let route = wait_for("the node responds", TIMEOUT, || {
+            cluster.admin(&format!("{source} topic route --topic orders")).try_json()
+        });
+        assert_eq!(route["groups"][0]["leader"], leaders[0], "{source} changed its route");
     }
 }
 

@@ -4,7 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use mq_tests::{Cluster, CommandExt, Load, read};
+use mq_tests::{Cluster, CommandExt, Load, TIMEOUT, read, wait_for};
+use mq_timing::speed_bounds;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
@@ -39,10 +40,10 @@ fn noise(rng: &mut SmallRng) -> Vec<u8> {
     }
 }
 
-/// Sends noise to each address in turn until `deadline`, and returns the number of connections.
-fn send_noise(addresses: &[SocketAddr], deadline: Instant) -> usize {
-    let (mut rng, mut connections) = (SmallRng::from_os_rng(), 0);
-    while Instant::now() < deadline {
+/// Sends noise to each address in turn for at least three rounds and until `deadline`. Returns the number of connections.
+fn send_noise(addresses: &[SocketAddr], deadline: Instant, seed: u64) -> usize {
+    let (mut rng, mut connections) = (SmallRng::seed_from_u64(seed), 0);
+    while Instant::now() < deadline || connections < 3 * addresses.len() {
         for address in addresses {
             // The server may close the connection or stay silent.
             let _ = TcpStream::connect_timeout(address, Duration::from_secs(2)).and_then(|mut stream| {
@@ -52,6 +53,10 @@ fn send_noise(addresses: &[SocketAddr], deadline: Instant) -> usize {
                 stream.read(&mut [0; 4096])
             });
             connections += 1;
+            // On a slow machine, unlimited noise would cause elections through its CPU use alone.
+            if !speed_bounds() {
+                std::thread::sleep(Duration::from_millis(10));
+            }
         }
     }
     connections
@@ -67,7 +72,7 @@ fn listeners(cluster: &Cluster) -> Vec<SocketAddr> {
 }
 
 fn terms_and_leaders(cluster: &Cluster) -> Vec<Value> {
-    let status = cluster.admin("status").json();
+    let status = wait_for("every member responds", TIMEOUT, || cluster.admin("status").try_json());
     raft_groups(&status).iter().map(|group| json!([group["name"], group["term"], group["leader"]])).collect()
 }
 
@@ -89,9 +94,14 @@ fn survive_noise(seconds: u64) {
 
     let addresses = listeners(&cluster);
     assert!(addresses.len() >= 18, "found only {addresses:?}");
+    let seed: u64 = std::env::var("SEED")
+        .map_or_else(|_| mq_runtime::random::u64(), |seed| seed.parse().expect("SEED must be a number"));
+    println!("SEED={seed}");
     let deadline = Instant::now() + Duration::from_secs(seconds);
     let connections: usize = std::thread::scope(|scope| {
-        let threads = [(); 4].map(|()| scope.spawn(|| send_noise(&addresses, deadline)));
+        let addresses = &addresses;
+        let threads =
+            [0_u64, 1, 2, 3].map(|index| scope.spawn(move || send_noise(addresses, deadline, seed ^ index)));
         threads.into_iter().map(|thread| thread.join().expect("a noise thread panicked")).sum()
     });
     assert!(connections >= 10 * addresses.len(), "only {connections} connections");

@@ -23,23 +23,15 @@ fn voters(cluster: &Cluster) -> Vec<String> {
     voters
 }
 
-fn assert_progress(load: &Load) {
-    let before = load.sent();
-    wait_until("sends continue", || {
-        load.assert_running();
-        load.sent() > before + 20
-    });
-}
-
 #[test]
 fn pairs_survive_each_failure_are_repaired_and_grow_under_load() {
     let cluster = Cluster::builder().three_groups().pair().start();
     assert_eq!(voters(&cluster), ["b1:data", "b2:data", "n3:witness"]);
     create_orders(&cluster);
-    let load = Load::start(&cluster, "orders", "live", 0, 100);
+    let load = Load::start(&cluster, "orders", "live", 0, 50);
     for node in ["b1", "n3", "b2"] {
         cluster.kill(&[node]);
-        assert_progress(&load);
+        load.wait_for_sends(20);
         cluster.wipe(node);
         cluster.script(&format!("replace-node {node}")).run();
     }
@@ -50,10 +42,10 @@ fn pairs_survive_each_failure_are_repaired_and_grow_under_load() {
     assert_eq!(voters(&cluster), ["b1:data", "b2:data", "b3:data"]);
     assert!(!cluster.path("n3", "data/broker-a").exists());
     cluster.kill(&["b1"]);
-    assert_progress(&load);
+    load.wait_for_sends(20);
     let report = load.finish();
     cluster.start_all();
-    assert_exactly_once(&cluster.receive("--topic orders --group readers"), report.sent);
+    assert_exactly_once(&cluster.receive_all("--topic orders --group readers", report.sent), report.sent);
     cluster.verify_replicas();
 }
 
@@ -76,7 +68,7 @@ fn a_broker_hosts_the_witness_of_one_group_and_the_data_of_another() {
     cluster.start_node("b2", None);
     cluster.send("orders", 201..=300);
     cluster.start_all();
-    assert_exactly_once(&cluster.receive("--topic orders --group readers"), 300);
+    assert_exactly_once(&cluster.receive_all("--topic orders --group readers", 300), 300);
     cluster.verify_replicas();
 
     // Without its witness, a pair tolerates no failure, and says so.

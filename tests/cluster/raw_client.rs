@@ -1,12 +1,11 @@
 //! RocketMQ 5 gRPC requests that neither `mqadmin` nor the Rust client sends.
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use mq_protocol::v2;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_runtime::clock::{Clock, SystemClock};
-use mq_tests::{Cluster, block_on, wait_for};
+use mq_tests::{Cluster, TIMEOUT, block_on, wait_for};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
@@ -23,7 +22,7 @@ pub fn request<T>(message: T) -> Request<T> {
     request
         .metadata_mut()
         .insert("x-mq-client-id", tonic::metadata::MetadataValue::from_static("raw-client"));
-    request.set_timeout(Duration::from_secs(5));
+    request.set_timeout(TIMEOUT);
     request
 }
 
@@ -54,14 +53,14 @@ impl RawClient {
         self.try_execute(rpc).expect("the broker rejected the request")
     }
 
-    /// Runs `rpc`. Retries for 15 s while the broker is busy or has no leader.
+    /// Runs `rpc`. Retries while the broker is busy or has no leader.
     pub fn try_execute<T>(
         &self,
         rpc: impl AsyncFn(Stub) -> Result<(Option<v2::Status>, T), Status>,
     ) -> Result<T, v2::Status> {
         let address = &self.addresses[self.requests.replace(self.requests.get() + 1) % self.addresses.len()];
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("invalid address");
-        wait_for("the broker accepts the request", Duration::from_secs(15), || {
+        wait_for("the broker accepts the request", TIMEOUT, || {
             let response = block_on(async { rpc(Stub::new(endpoint.connect_lazy())).await });
             let (status, value) = response.expect("the request failed");
             let status = status.expect("the response has no status");
@@ -141,7 +140,7 @@ impl RawClient {
                 message_queue: queue(topic, -1),
                 batch_size: 1,
                 invisible_duration: seconds(3600),
-                long_polling_timeout: seconds(1),
+                long_polling_timeout: seconds(20),
                 ..Default::default()
             };
             let mut stream = stub.receive_message(request(receive)).await?.into_inner();

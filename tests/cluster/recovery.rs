@@ -97,17 +97,17 @@ fn a_mistaken_recovery_does_not_start_beside_the_majority() {
 
     server(&cluster, "b1", "").exits(72, "a former member is running");
     cluster.send("orders", 101..=150);
-    assert_exactly_once(&cluster.receive("--topic orders --group billing"), 150);
+    assert_exactly_once(&cluster.receive_all("--topic orders --group billing", 150), 150);
 }
 
 #[test]
 fn a_second_recovery_fences_the_first() {
-    let cluster = Cluster::builder().three_groups().start();
+    let cluster = Cluster::builder().three_groups().prepare();
     // The name servers must not wait for the first group to fall silent.
     for node in ["n1", "n2", "n3"] {
         cluster.edit_config(node, |config| format!("limits.lost_after_ms = 600000\n{config}"));
-        cluster.restart(node);
     }
+    cluster.start_all();
     cluster.verify_replicas();
     cluster.kill(&["b1", "b2", "b3"]);
     // Each run starts a generation, so that of b2 is the later one.
@@ -160,7 +160,7 @@ fn a_lost_broker_group_is_restored_beside_the_others() {
     }
     wait_for("the cluster is healthy", TIMEOUT, || cluster.admin("status").try_json());
     cluster.verify_replicas();
-    assert_exactly_once(&cluster.receive("--topic orders --group billing"), 100);
+    assert_exactly_once(&cluster.receive_all("--topic orders --group billing", 100), 100);
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn one_survivor_replaces_a_lost_majority_and_fences_it() {
     cluster.admin("topic create --topic orders --queues 2").run();
     cluster.admin("group create --group billing").run();
     cluster.send("orders", 1..=100);
-    let mut received = cluster.receive("--topic orders --group billing");
+    let mut received = cluster.receive_all("--topic orders --group billing", 100);
     cluster.send("orders", 101..=200);
     cluster.verify_replicas();
 
@@ -214,7 +214,7 @@ fn one_survivor_replaces_a_lost_majority_and_fences_it() {
 
     cluster.kill(&["b1", "n1"]);
     cluster.send("orders", 201..=250);
-    received.extend(cluster.receive("--topic orders --group billing"));
+    received.extend(cluster.receive_all("--topic orders --group billing", 150));
     assert_exactly_once(&received, 250);
 }
 
@@ -253,7 +253,7 @@ fn lost_name_servers_are_rebuilt_from_the_brokers() {
     assert_eq!([users("listUser"), users("listAcl")], expected);
     // Permissive name servers serve an anonymous caller, except for the secrets.
     let anonymous = |args| {
-        let mut admin = cluster.admin(args);
+        let mut admin = cluster.impatient_admin(args);
         admin.env_remove("MQADMIN_ACCESS_KEY").env_remove("MQADMIN_SECRET_KEY");
         admin
     };
@@ -269,5 +269,5 @@ fn lost_name_servers_are_rebuilt_from_the_brokers() {
     assert!(denial.is_err_and(|error| error.to_string().contains("secrets")));
     cluster.send("orders", 51..=100);
     cluster.admin("group create --group billing").run();
-    assert_exactly_once(&cluster.receive("--topic orders --group billing"), 100);
+    assert_exactly_once(&cluster.receive_all("--topic orders --group billing", 100), 100);
 }

@@ -1,10 +1,11 @@
 //! How remoting clients find their brokers: ports, the gateway and planned stops.
 
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mq_remoting::{Client, Frame, request, response};
 use mq_tests::{Background, Cluster, CommandExt, TIMEOUT, bin_dir, block_on, read, wait_for, wait_until};
+use mq_timing::speed_bounds;
 use serde_json::Value;
 
 use crate::array;
@@ -39,8 +40,17 @@ async fn send(client: &mut Client) -> u64 {
     let request =
         fields.iter().fold(Frame::request(request::SEND_MESSAGE_V2), |frame, (k, v)| frame.with(k, v));
     let properties = format!("UNIQ_KEY\u{1}{:032X}\u{2}", mq_runtime::random::u64());
-    let response =
-        client.call(request.with("h", 0).with("i", properties).with_body("x")).await.expect("a response");
+    let (request, deadline) =
+        (request.with("h", 0).with("i", properties).with_body("x"), Instant::now() + TIMEOUT);
+    let response = loop {
+        let started = Instant::now();
+        let response = client.call(request.clone()).await.expect("a response");
+        // The broker gives up after a fixed 2.7 s, which a slow machine can exceed. It deduplicates the retry.
+        let timed_out = response.code != response::SUCCESS && started.elapsed() > Duration::from_secs(2);
+        if !timed_out || speed_bounds() || Instant::now() > deadline {
+            break response;
+        }
+    };
     assert_eq!(response.code, response::SUCCESS, "{}", response.remark);
     response.number("queueOffset").expect("an offset")
 }
@@ -108,7 +118,8 @@ fn mapped_ports_are_advertised_and_a_missing_port_is_reported() {
 
 #[test]
 fn gateway_hides_a_frozen_and_a_killed_leader() {
-    let cluster = Cluster::start();
+    // With wider timers, replacing a frozen leader takes longer than a request may.
+    let cluster = Cluster::builder().timers("test").start();
     cluster.admin("topic create --topic orders").run();
     let added = cluster.script("add-gateway b4").run();
     let gateway = cluster.address("b4", "api");

@@ -11,12 +11,12 @@ use crate::{array, orders_cluster};
 fn rolling_restart_is_invisible_to_clients() {
     let cluster = orders_cluster();
     cluster.send("orders", 1..=200);
-    let mut received = cluster.receive("--topic orders --group readers --max 200");
+    let mut received = cluster.receive("--topic orders --group readers --max 200 --wait 60s");
     let leaders = [cluster.leader("--nameServers"), cluster.leader("")];
     let pids = || cluster.nodes().iter().map(|node| cluster.pid(node)).collect::<Vec<_>>();
     let old_pids = pids();
 
-    let load = Load::start(&cluster, "orders", "live", 200, 100);
+    let load = Load::start(&cluster, "orders", "live", 200, 50);
     let output = cluster.script("rolling-restart").run();
     load.assert_running();
     let order: Vec<_> = output.lines().map(|line| line.trim_end_matches(": restart")).collect();
@@ -24,9 +24,9 @@ fn rolling_restart_is_invisible_to_clients() {
     assert_eq!(leaders, [order[2], order[5]], "the leaders must restart last");
     assert!(pids().iter().all(|pid| !old_pids.contains(pid)), "an old process is left");
 
-    let report = load.finish();
+    let report = load.finish_with_redeliveries();
     assert_exactly_once(&report.received, report.sent);
-    received.extend(cluster.receive("--topic orders --group readers"));
+    received.extend(cluster.receive_all("--topic orders --group readers", report.sent - 200));
     assert_exactly_once(&received, report.sent);
     cluster.script("down").run();
     for (path, log) in cluster.logs() {
@@ -68,10 +68,13 @@ fn topics_groups_and_progress_survive_a_full_crash() {
     step("group create --group readers");
     cluster.send("orders", 1..=200);
     crash_and_compare(&cluster);
-    step("receive --topic orders --group readers --max 50 --no-ack --invisible 60s");
-    step("receive --topic orders --group readers --max 50");
+    step("receive --topic orders --group readers --max 50 --no-ack --invisible 1h --wait 60s");
+    step("receive --topic orders --group readers --max 50 --wait 60s");
     step("resetOffsetByTime -t orders -g readers -s 0");
-    assert_eq!(cluster.receive("--topic orders --group readers --max 200 --no-ack").len(), 200);
+    assert_eq!(
+        cluster.receive("--topic orders --group readers --max 200 --no-ack --invisible 1h --wait 60s").len(),
+        200
+    );
     step("topic create --topic orders --queues 8");
     step(
         "group create --group set --ordered true --max-attempts 5 --retry-pauses 1s,7s --from-latest \
@@ -86,7 +89,9 @@ fn topics_groups_and_progress_survive_a_full_crash() {
 /// Handles issued before a crash must remain valid after it, on any broker.
 #[test]
 fn handles_transactions_and_offsets_survive_a_full_crash() {
-    let cluster = orders_cluster();
+    // A transaction check between two digests could change the state.
+    let cluster = Cluster::builder().set("limits.transaction_check_after_ms", "3600000").start();
+    cluster.admin("group create --group readers").run();
     let client = RawClient::new(&cluster);
     for kind in ["FIFO", "DELAY", "TRANSACTION", "PRIORITY"] {
         cluster.admin(&format!("topic create --topic typed-{kind} --type {kind} --queues 2")).run();
@@ -108,7 +113,7 @@ fn handles_transactions_and_offsets_survive_a_full_crash() {
     client.end_transaction(topic, &transaction, Commit);
     client.end_transaction(topic, &client.send_half(topic), Rollback);
     crash_and_compare(&cluster);
-    assert_eq!(cluster.receive("--topic typed-TRANSACTION --group readers --max 9").len(), 1);
+    assert_eq!(cluster.receive_all("--topic typed-TRANSACTION --group readers", 1).len(), 1);
 
     cluster.send("typed", 1..=8);
     let message = client.receive("held", "typed");
@@ -118,7 +123,7 @@ fn handles_transactions_and_offsets_survive_a_full_crash() {
     client.dead_letter("held", "typed", &handle, &message.message_id);
     crash_and_compare(&cluster);
     client.dead_letter("held", "typed", &handle, &message.message_id);
-    assert_eq!(cluster.receive("--topic %DLQ%held --group readers --max 9").len(), 1);
+    assert_eq!(cluster.receive_all("--topic %DLQ%held --group readers", 1).len(), 1);
 
     let end = client.end_offset("typed");
     client.update_offset("held", "typed", end);

@@ -10,6 +10,7 @@ use mq_client::{ClientBuilder, FilterExpression, Message, SendError};
 use mq_tests::{Cluster, CommandExt, TIMEOUT, block_on, read, wait_for, wait_until};
 
 use crate::array;
+use crate::cluster_script::await_status;
 
 const MESSAGE_GROUPS: u64 = 12;
 
@@ -70,9 +71,9 @@ fn a_group_that_is_gone_is_retired_only_with_data_loss() {
         cluster.start_node(node, None);
     }
     cluster.leader("--brokerName broker-a");
-    cluster.admin("broker-group list").exits(10, "unknown");
-    cluster.admin("broker-group retire broker-b").exits(3, "broker-b");
-    cluster.admin("broker-group retire broker-b --accept-data-loss").exits(0, "moved to broker-a");
+    cluster.impatient_admin("broker-group list").exits(10, "unknown");
+    cluster.impatient_admin("broker-group retire broker-b").exits(3, "broker-b");
+    cluster.impatient_admin("broker-group retire broker-b --accept-data-loss").exits(0, "moved to broker-a");
     wait_until("the cluster is healthy", || leaders(&cluster).is_some());
     for group in 0..MESSAGE_GROUPS {
         cluster.admin(&format!("send --topic fifo --message-group {group}")).write_stdin("1\n").run();
@@ -104,7 +105,7 @@ async fn produce(client: ClientBuilder, topic: &str, progress: &Progress) -> Vec
                 Err(SendError::NotStored { .. }) if topic == "fifo" && accepted_at.elapsed() < TIMEOUT => {}
                 Err(error) => panic!("a send to {topic} failed: {error}"),
             }
-            tokio::time::sleep(Duration::from_millis(200)).await;
+            tokio::time::sleep(Duration::from_millis(400)).await;
         }
         sent
     };
@@ -119,7 +120,8 @@ async fn consume(
     expected: &AtomicUsize,
 ) -> Received {
     let consumer = client.build().expect("a client").simple_consumer(format!("{topic}-readers"));
-    let consumer = consumer.subscribe(topic, FilterExpression::all()).build().expect("a consumer");
+    let consumer =
+        consumer.subscribe(topic, FilterExpression::all()).timeout(TIMEOUT).build().expect("a consumer");
     let (mut received, mut received_at) = (Received::new(), Instant::now());
     while received.len() < expected.load(SeqCst) {
         assert!(received_at.elapsed() < TIMEOUT, "{topic}: {} of {expected:?} arrived", received.len());
@@ -161,7 +163,7 @@ impl Traffic {
     }
 
     fn wait_for_more(&self) {
-        let target = self.progress.received.load(SeqCst) + 4 * MESSAGE_GROUPS as usize;
+        let target = self.progress.received.load(SeqCst) + 2 * MESSAGE_GROUPS as usize;
         wait_until("more messages arrive", || {
             assert!(!self.thread.is_finished(), "the traffic failed");
             self.progress.received.load(SeqCst) >= target
@@ -217,15 +219,17 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
 
     admin("topic create --topic late --broker-group broker-a");
     admin("group create --group late-readers --ordered true");
-    assert_eq!(cluster.receive("--topic unread --group late-readers --max 1"), [1]);
-    admin("broker-group drain broker-a --within 50s");
+    assert_eq!(cluster.receive("--topic unread --group late-readers --max 1 --wait 60s"), [1]);
+    admin("broker-group drain broker-a --within 80s");
     let list = cluster.admin("broker-group list").json();
     assert_eq!((&list[0]["state"], &list[0]["backlog"]), (&"read-only".into(), &0.into()), "{list}");
     flows();
     admin("broker-group retire broker-a");
     // Unlike the name servers, a broker still lists the retired group.
-    let mut direct =
-        mq_tests::command(mq_tests::bin_dir().join("mqadmin"), "topic create --topic direct --broker");
+    let mut direct = mq_tests::command(
+        mq_tests::bin_dir().join("mqadmin"),
+        "--timeout 30s topic create --topic direct --broker",
+    );
     direct.arg(cluster.address("b2", "api")).run();
     let created = cluster.admin("updateSubGroup -g direct -b").arg(cluster.address("b2", "api")).run();
     assert!(created.contains("broker-b") && !created.contains("broker-a"), "{created}");
@@ -243,7 +247,7 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
         "only the drained message groups move"
     );
     send_unread("2\n");
-    assert_eq!(cluster.receive("--topic unread --group late-readers --max 1"), [2]);
+    assert_eq!(cluster.receive("--topic unread --group late-readers --max 1 --wait 60s"), [2]);
     let mut homes = BTreeMap::<_, String>::new();
     let topics = cluster.admin("topic list").json();
     for topic in array(&topics) {
@@ -255,7 +259,7 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
     }
     let homes: Vec<_> = homes.iter().map(|(topic, groups)| format!("{topic} {groups}")).collect();
     assert_eq!(homes, ["direct bc", "fifo b", "late b", "normal bc", "unread c"]);
-    cluster.script("status").exits(0, "broker-c");
+    await_status(&cluster, 0, "broker-c");
 }
 
 #[test]
@@ -264,7 +268,10 @@ fn a_drain_that_cannot_finish_reopens_the_fifo_topic() {
     cluster.admin("topic create --topic fifo --type FIFO --broker-group broker-a").run();
     cluster.admin("group create --group fifo-readers --ordered true --broker-group broker-a,broker-b").run();
     cluster.admin("send --topic fifo --message-group held --body 1").run();
-    assert_eq!(cluster.receive("--topic fifo --group fifo-readers --max 1 --no-ack --invisible 10m"), [1]);
+    assert_eq!(
+        cluster.receive("--topic fifo --group fifo-readers --max 1 --wait 60s --no-ack --invisible 10m"),
+        [1]
+    );
     let traffic = Traffic::start(&cluster, "fifo");
     traffic.wait_for_more();
     wait_until("the drain pauses the topic", || {

@@ -173,8 +173,9 @@ fn check_raised_retention_survives(cluster: &Cluster) {
     cluster.kill(&["b3"]);
     wait_until("the other members store the change", || {
         let raise = "--timeout 1s updateBrokerConfig -c local -k retention.file_reserved_s -v 72h";
-        let output = cluster.admin(raise).exits(4, "b3: unavailable");
-        output.matches("retention.file_reserved_s = 259200 in broker-a, broker-b").count() == 2
+        let output = cluster.admin(raise).exits(4, "");
+        output.contains("b3: unavailable")
+            && output.matches("retention.file_reserved_s = 259200 in broker-a, broker-b").count() == 2
     });
     cluster.admin("topic create --topic orders --broker-group broker-a").run();
     cluster.send("orders", 1..=1_000);

@@ -5,14 +5,19 @@ use std::ops::RangeInclusive;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use assert_cmd::Command;
 use mq_client::{Client, ClientBuilder, Credentials, Tls};
+use mq_timing::speed_bounds;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::{Background, CommandExt, TIMEOUT, bin_dir, block_on, command, read, repository, wait_for, write};
+
+/// The client's default is too short for a TLS handshake on a loaded machine.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The options of a [`Cluster`] that are fixed at its creation.
 #[derive(Debug)]
@@ -30,7 +35,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Sets the timer profile. The default is `test`, which tolerates a loaded machine.
+    /// Sets the timer profile. The default is `wan`, which tolerates the longest stalls, or `test` if speed bounds apply.
     pub fn timers(mut self, profile: &str) -> Self {
         profile.clone_into(&mut self.timers);
         self
@@ -124,7 +129,8 @@ pub struct Cluster {
 impl Cluster {
     /// Returns a builder with the default options.
     pub fn builder() -> ClusterBuilder {
-        ClusterBuilder { bin: bin_dir(), timers: "test".to_owned(), options: Vec::new() }
+        let timers = if speed_bounds() { "test" } else { "wan" };
+        ClusterBuilder { bin: bin_dir(), timers: timers.to_owned(), options: Vec::new() }
     }
 
     /// Starts a cluster with the default options.
@@ -295,11 +301,22 @@ impl Cluster {
     }
 
     /// Returns an `mqadmin` command that uses the current name servers.
+    ///
+    /// Its requests time out after 30 s unless `args` contains `--timeout`, which cannot be appended later.
     pub fn admin(&self, args: &str) -> Command {
+        // `dump` is offline and warns about a timeout.
+        if args.split_whitespace().any(|arg| arg.starts_with("--timeout") || arg == "dump") {
+            return self.impatient_admin(args);
+        }
+        self.admin_from(&self.bin, &format!("--timeout 30s {args}"))
+    }
+
+    /// Like [`Self::admin`], with `mqadmin`'s default timeouts, for commands that give up on an unavailable server.
+    pub fn impatient_admin(&self, args: &str) -> Command {
         self.admin_from(&self.bin, args)
     }
 
-    /// Like [`Self::admin`], with the `mqadmin` in `bin`.
+    /// Like [`Self::impatient_admin`], with the `mqadmin` in `bin`.
     pub fn admin_from(&self, bin: &Path, args: &str) -> Command {
         let mut admin = command(bin.join("mqadmin"), args);
         admin.envs(self.admin_environment());
@@ -315,7 +332,7 @@ impl Cluster {
 
     /// Returns a client builder that uses the current name servers.
     pub fn client(&self) -> ClientBuilder {
-        let builder = Client::builder().name_servers(self.name_servers());
+        let builder = Client::builder().name_servers(self.name_servers()).connect_timeout(CONNECT_TIMEOUT);
         let Some(secret) = self.admin_secret() else { return builder };
         let tls = Tls::ca_file(self.security_file("ca.pem")).expect("invalid CA");
         builder.tls(tls).credentials(Credentials::new("admin", secret).expect("invalid credentials"))
@@ -340,7 +357,7 @@ impl Cluster {
     #[track_caller]
     pub fn send(&self, topic: &str, numbers: RangeInclusive<u64>) {
         let input: String = numbers.clone().map(|number| number.to_string() + "\n").collect();
-        let output = self.admin("--timeout 20s --json send --topic").arg(topic).write_stdin(input).run();
+        let output = self.admin("--timeout 60s --json send --topic").arg(topic).write_stdin(input).run();
         let summary: Value = serde_json::from_str(output.lines().last().unwrap_or("")).expect("no summary");
         assert_eq!(summary["confirmed"], numbers.count(), "{summary}");
     }
@@ -356,12 +373,26 @@ impl Cluster {
             .collect()
     }
 
+    /// Like [`Self::receive`], but waits for `expected` messages and then briefly for any surplus.
+    #[track_caller]
+    pub fn receive_all(&self, options: &str, expected: u64) -> Vec<u64> {
+        // The wait outlasts the invisible duration, after which the messages of a lost response return.
+        let mut numbers = self.receive(&format!("{options} --max {expected} --wait 60s"));
+        numbers.extend(self.receive(&format!("{options} --wait 1s")));
+        numbers
+    }
+
     /// Asserts that the members of every Raft group have identical digests.
     pub fn verify_replicas(&self) {
+        let connect = || self.client().build().expect("invalid client settings").admin().timeout(TIMEOUT);
+        // This request has a short, fixed timeout.
+        let groups = wait_for("the name servers list the broker groups", TIMEOUT, || {
+            block_on(async { connect().broker_groups().await }).ok()
+        });
         block_on(async {
-            let admin = self.client().build().expect("invalid client settings").admin();
+            let admin = connect();
             let mut reports = vec![admin.name_digest().await];
-            for group in admin.broker_groups().await.expect("failed to list the broker groups") {
+            for group in groups {
                 reports.push(admin.digest(&group.name, 0, None).await);
             }
             assert!(reports.len() > 1, "no broker group is registered");

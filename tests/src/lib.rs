@@ -17,7 +17,7 @@ pub use command::{Background, CommandExt, command};
 pub use load::{Load, LoadReport};
 
 /// Default limit for a command or a wait.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = mq_timing::DEADLINE;
 
 /// Returns the root of the repository.
 pub fn repository() -> &'static Path {
@@ -51,13 +51,16 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 /// Polls `probe` until it returns a value, for at most `timeout`.
 #[track_caller]
 pub fn wait_for<T>(description: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + timeout;
+    let started = Instant::now();
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting until {description}");
-        std::thread::sleep(Duration::from_millis(100));
+        assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until {description}");
+        // Many probes start a process, so a long wait polls less often.
+        std::thread::sleep(
+            (started.elapsed() / 4).clamp(Duration::from_millis(20), Duration::from_millis(400)),
+        );
     }
 }
 

@@ -1,17 +1,22 @@
 //! Background traffic from the Rust client.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mq_client::{ClientBuilder, FilterExpression, Message};
+use mq_client::{ClientBuilder, FilterExpression, Message, MessageView};
+use mq_timing::{speed_bound, speed_bounds};
+use tokio::time::{MissedTickBehavior, sleep};
 
-use crate::{Cluster, assert_exactly_once, block_on, wait_until};
+use crate::{Cluster, TIMEOUT, assert_exactly_once, block_on, wait_until};
 
 const INVISIBLE: Duration = Duration::from_secs(10);
-/// Longer than [`INVISIBLE`], so that the consumer sees the redelivery after a lost response or ack.
+/// The client retries a receive only until its poll ends, so the poll must outlast a failover.
 const POLL: Duration = Duration::from_secs(13);
+/// The client's default for sends and acks.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A producer of consecutive numbers and a consumer that acknowledges them. No request of theirs may fail.
 #[derive(Debug)]
@@ -28,6 +33,7 @@ struct State {
     received_any: AtomicBool,
     stop_sending: AtomicBool,
     drain: AtomicBool,
+    await_redeliveries: AtomicBool,
     abort: AtomicBool,
 }
 
@@ -74,6 +80,23 @@ impl Load {
         assert!(!self.consumer.as_ref().is_some_and(JoinHandle::is_finished), "the consumer failed");
     }
 
+    /// Waits until `count` more sends are acknowledged.
+    #[track_caller]
+    pub fn wait_for_sends(&self, count: u64) {
+        let target = self.sent() + count;
+        wait_until("sends continue", || {
+            self.assert_running();
+            self.sent() >= target
+        });
+    }
+
+    /// Like [`Self::finish`], but also waits for the duplicate that a lost ack would cause.
+    #[track_caller]
+    pub fn finish_with_redeliveries(self) -> LoadReport {
+        self.state.await_redeliveries.store(true, SeqCst);
+        self.finish()
+    }
+
     /// Stops the load, drains the topic, and asserts that every acknowledged message was delivered.
     #[track_caller]
     pub fn finish(mut self) -> LoadReport {
@@ -100,10 +123,14 @@ impl Drop for Load {
 
 async fn produce(client: ClientBuilder, topic: String, rate: u64, state: Arc<State>) {
     let client = client.build().expect("invalid client settings");
-    let producer = client.producer().preserve_order(true).build().expect("invalid producer settings");
+    let producer = client.producer().preserve_order(true).timeout(speed_bound(REQUEST_TIMEOUT));
+    let producer = producer.build().expect("invalid producer settings");
     let batch = rate.div_ceil(10);
-    // After a stall the interval catches up, which keeps the average rate.
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
+    // Catching up after a stall keeps the average rate, but would saturate a slow machine.
+    if !speed_bounds() {
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    }
     while !state.stop_sending.load(SeqCst) {
         ticks.tick().await;
         let (sent, started) = (state.sent.load(SeqCst), Instant::now());
@@ -117,21 +144,46 @@ async fn produce(client: ClientBuilder, topic: String, rate: u64, state: Arc<Sta
 async fn consume(client: ClientBuilder, topic: String, group: String, state: Arc<State>) -> Vec<u64> {
     let client = client.build().expect("invalid client settings");
     let consumer = client.simple_consumer(group).subscribe(topic, FilterExpression::all());
-    let consumer = consumer.build().expect("invalid consumer settings");
-    let (mut received, mut idle_since) = (Vec::new(), Instant::now());
-    while !state.abort.load(SeqCst) && idle_since.elapsed() < INVISIBLE + Duration::from_secs(1) {
-        // The client retries a receive only until its poll ends, so the poll must outlast a failover.
-        let messages = consumer.receive(32, INVISIBLE, POLL).await.expect("a receive failed");
+    let consumer = consumer.timeout(speed_bound(REQUEST_TIMEOUT)).build().expect("invalid consumer settings");
+    let (mut received, mut distinct) = (Vec::new(), BTreeSet::new());
+    loop {
+        let next_batch = async {
+            loop {
+                let messages =
+                    consumer.receive(32, INVISIBLE, speed_bound(POLL)).await.expect("a receive failed");
+                if !messages.is_empty() {
+                    break messages;
+                }
+            }
+        };
+        let messages: Vec<MessageView> = tokio::select! {
+            messages = next_batch => messages,
+            () = idle_limit(&state, distinct.len() as u64) => return received,
+        };
         for result in consumer.ack_all(&messages).await {
             result.expect("an ack failed");
         }
         for message in &messages {
-            received.push(String::from_utf8_lossy(message.body()).parse().expect("the body is not a number"));
-            state.received_any.store(true, SeqCst);
+            let number: u64 =
+                String::from_utf8_lossy(message.body()).parse().expect("the body is not a number");
+            received.push(number);
+            distinct.insert(number);
         }
-        if !messages.is_empty() || !state.drain.load(SeqCst) {
-            idle_since = Instant::now();
-        }
+        state.received_any.store(true, SeqCst);
     }
-    received
+}
+
+/// Completes when a consumer that has received `distinct` different numbers should stop waiting for more.
+async fn idle_limit(state: &State, distinct: u64) {
+    while !state.drain.load(SeqCst) {
+        if state.abort.load(SeqCst) {
+            return;
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    if distinct < state.sent.load(SeqCst) {
+        sleep(TIMEOUT).await;
+    } else if state.await_redeliveries.load(SeqCst) {
+        sleep(INVISIBLE + Duration::from_secs(1)).await;
+    }
 }

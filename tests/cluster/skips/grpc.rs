@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use mq_protocol::v2;
-use mq_tests::TIMEOUT;
 
 use super::model::QueueId;
 use super::node::{Node, TAG, TOPIC, number};
-use crate::raw_client::{self, RawClient, resource, seconds};
+use crate::raw_client::{RawClient, request, resource, seconds};
 
 pub struct GrpcConsumer {
     client: RawClient,
@@ -20,12 +19,6 @@ pub struct Delivery {
     pub offset: usize,
     pub number: u64,
     pub handle: String,
-}
-
-fn request<T>(message: T) -> tonic::Request<T> {
-    let mut request = raw_client::request(message);
-    request.set_timeout(TIMEOUT);
-    request
 }
 
 fn queue((group, id): QueueId) -> Option<v2::MessageQueue> {

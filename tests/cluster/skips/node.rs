@@ -25,7 +25,8 @@ pub struct Node {
 impl Node {
     /// Configures a broker whose disk counts as nearly full, and which purges only on request.
     pub fn prepare(groups: &'static [&'static str]) -> Self {
-        let cluster = (Cluster::builder().broker_groups(groups))
+        // A single voter cannot lose an election, so it needs no wide timers.
+        let cluster = (Cluster::builder().broker_groups(groups).timers("test"))
             .set("log.segment_size", &SEGMENT_BYTES.to_string())
             .set("log.frame_limit", "32768")
             .set("limits.body_bytes_max", "16384")
@@ -59,7 +60,7 @@ impl Node {
     }
 
     pub fn admin(&self, args: &str) -> assert_cmd::Command {
-        self.cluster.admin(&format!("--timeout 30s {args}"))
+        self.cluster.admin(args)
     }
 
     /// Starts the servers that are not running, and waits until all broker groups serve.

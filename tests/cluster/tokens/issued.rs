@@ -8,7 +8,7 @@ use mq_protocol::message::Record;
 use mq_protocol::message::id::offset_of_message_id;
 use mq_protocol::v2;
 use mq_remoting::{Client, Frame, request, response};
-use mq_tests::{Cluster, block_on};
+use mq_tests::{Cluster, TIMEOUT, block_on};
 
 use crate::raw_client::{self, RawClient, resource, seconds};
 
@@ -139,8 +139,9 @@ fn read_from(broker: &Broker<'_>, position: u64) -> bool {
     let start = Some(Start::Position(position));
     let request =
         ReadTopicRequest { group: "broker-a".into(), topic: "plain".into(), start, ..Default::default() };
-    let page =
-        block_on(async { broker.cluster.client().build().expect("valid").admin().read_topic(request).await });
+    let page = block_on(async {
+        broker.cluster.client().build().expect("valid").admin().timeout(TIMEOUT).read_topic(request).await
+    });
     page.inspect(|page| assert_eq!(page.start, position)).is_ok()
 }
 
