@@ -29,6 +29,9 @@ fn checksum(head: &str, padding: &str) -> String {
     hex::encode(&digest[..8])
 }
 
+#[doc(hidden)]
+pub use self::encode as make;
+
 #[cfg(test)]
 mod tests {
     use super::{encode, parse};

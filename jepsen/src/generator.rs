@@ -74,6 +74,9 @@ impl ProcessNumber {
     }
 }
 
+#[doc(hidden)]
+pub use self::Pacer as Pace;
+
 #[cfg(test)]
 mod tests {
     use super::*;

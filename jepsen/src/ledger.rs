@@ -167,6 +167,9 @@ fn commit() -> anyhow::Result<String> {
     Ok(format!("{}{}", commit.trim(), if changed { "+" } else { "" }))
 }
 
+#[doc(hidden)]
+pub use self::RunRecord as Ran;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -71,3 +71,6 @@ pub fn write_report(out: &Path, history: &History, report: &Report) -> anyhow::R
     write_new(&out.join("summary.txt"), format!("{summary}\n").as_bytes())?;
     write_new(&page, crate::report::render(history, Ok(report)).as_bytes())
 }
+
+#[doc(hidden)]
+pub use self::USAGE_ERROR as WRONG_USE;

@@ -330,11 +330,13 @@ pub struct Lookup<'a> {
     pub deadline: Instant,
 }
 
-pub(crate) fn encode_command(kind: u8, command: &impl prost::Message) -> EncodedItem {
+#[doc(hidden)]
+pub fn encode_command(kind: u8, command: &impl prost::Message) -> EncodedItem {
     EncodedItem::new(kind, 0, command::VERSION, &[&command.encode_to_vec()])
 }
 
-pub(crate) fn decode_result(result: Option<&Bytes>) -> Result<ItemResult, BrokerError> {
+#[doc(hidden)]
+pub fn decode_result(result: Option<&Bytes>) -> Result<ItemResult, BrokerError> {
     let bytes = result.ok_or_else(|| internal("apply returned no result"))?;
     ItemResult::decode(bytes.clone()).map_err(|error| internal(format!("invalid apply result: {error}")))
 }
@@ -406,7 +408,8 @@ impl Groups {
         self.iter().filter(|group| !group.has_stopped() && !group.is_out_of_service())
     }
 
-    pub(crate) fn serving_named(&self, name: &str) -> Option<&Arc<BrokerGroup>> {
+    #[doc(hidden)]
+    pub fn serving_named(&self, name: &str) -> Option<&Arc<BrokerGroup>> {
         self.named(name).filter(|group| !group.has_stopped() && !group.is_out_of_service())
     }
 

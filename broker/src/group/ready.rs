@@ -86,7 +86,8 @@ pub(crate) fn witness_readiness(witnesses: &mq_raft::Witnesses, stopping: bool) 
     Readiness { ready, groups }
 }
 
-pub(crate) fn readiness(groups: &Groups, stopping: bool) -> Readiness {
+#[doc(hidden)]
+pub fn readiness(groups: &Groups, stopping: bool) -> Readiness {
     let started = groups.iter().map(|group| {
         let status = group.raft.status();
         let leader = status.confirmed_leader();

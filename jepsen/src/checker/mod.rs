@@ -238,3 +238,6 @@ fn is_role(process: Process) -> bool {
 
 #[cfg(test)]
 pub(crate) mod test_util;
+
+#[doc(hidden)]
+pub use self::{Anomaly as Finding, pending as held};

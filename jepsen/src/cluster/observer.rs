@@ -439,6 +439,9 @@ fn difference(responses: &[(String, ReadDigestResponse)]) -> String {
     if expected.parts.is_empty() { "the digests are empty".into() } else { String::new() }
 }
 
+#[doc(hidden)]
+pub use self::RESPONSE_TIMEOUT as ANSWER_LIMIT;
+
 #[cfg(test)]
 mod tests {
     use super::*;

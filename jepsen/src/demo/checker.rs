@@ -199,6 +199,9 @@ pub fn longest_gap(sent: &[Sent]) -> Option<(u64, u64)> {
     ends.windows(2).map(|pair| (pair[1] - pair[0], pair[0])).max()
 }
 
+#[doc(hidden)]
+pub use self::{Comparison as Judgement, Delivery as Came, compare as judge};
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,3 +10,6 @@ pub mod topics;
 
 pub use file::{History, HistoryError, Recorder};
 pub use operation::{Operation, Outcome};
+
+#[doc(hidden)]
+pub use self::{Operation as Call, operation as call};

@@ -116,6 +116,9 @@ fn begun(process: u64, record: &Record) -> Operation {
     }
 }
 
+#[doc(hidden)]
+pub use self::{Operation as Call, operations as calls};
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -453,3 +453,6 @@ pub struct Footer {
     /// SHA-256 of all record lines with their line ends, hexadecimal.
     pub sha256: String,
 }
+
+#[doc(hidden)]
+pub use self::{Payload as Call, PullResult as Pulled, PulledRecord as Seen, QueuePosition as Place};

@@ -164,6 +164,9 @@ pub fn round(
     others
 }
 
+#[doc(hidden)]
+pub use self::ScheduledFault as Planned;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -236,3 +236,6 @@ impl Client {
         }
     }
 }
+
+#[doc(hidden)]
+pub use self::Outcome as End;

@@ -177,6 +177,9 @@ fn header(settings: &Settings, cluster: &Cluster, run: &str) -> Header {
     }
 }
 
+#[doc(hidden)]
+pub use self::runner as play;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -330,3 +330,6 @@ impl Runner {
         Ok(())
     }
 }
+
+#[doc(hidden)]
+pub use self::{Runner as Play, StepError as Stop};

@@ -248,6 +248,9 @@ fn collect(root: &Path, dir: &Path, view: &mut DiskContents) -> anyhow::Result<(
     Ok(())
 }
 
+#[doc(hidden)]
+pub use self::{DiskContents as View, ProbeWrite as Write, lost_bytes_under as lost_below};
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -49,3 +49,6 @@ pub fn set_up() -> anyhow::Result<()> {
     tool("ip", &["link", "set", "lo", "up"])?;
     std::fs::create_dir_all(Path::new(RUN).join("netns")).context("cannot create the netns directory")
 }
+
+#[doc(hidden)]
+pub use self::set_up as furnish;

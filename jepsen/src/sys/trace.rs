@@ -98,6 +98,9 @@ fn traced(pid: i32) -> bool {
     })
 }
 
+#[doc(hidden)]
+pub use self::SyncFault as Syncs;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -39,7 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Longest sleep while an entry is scheduled, since the group's clocks can deviate from the local one.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-pub(crate) async fn run(group: Arc<BrokerGroup>, stop: CancellationToken) {
+#[doc(hidden)]
+pub async fn run(group: Arc<BrokerGroup>, stop: CancellationToken) {
     stop.run_until_cancelled(lead(&group)).await;
 }
 

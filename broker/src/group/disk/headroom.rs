@@ -78,7 +78,8 @@ impl Headroom {
 /// A file system that, on `ENOSPC`, releases the headroom and retries once. It does not retry writes of
 /// zeros, which only preallocate, or syncs, whose failure is final.
 #[derive(Debug)]
-pub(crate) struct HeadroomFs {
+#[doc(hidden)]
+pub struct HeadroomFs {
     pub inner: Arc<dyn FileSystem>,
     pub headroom: Arc<Headroom>,
 }

@@ -1,6 +1,7 @@
 //! Monitors free space in the data directory. At the watermark, sends are rejected before any write can fail,
 //! which leaves space for acks, invisible-duration changes and deletions. Sends resume below it.
 
+mod compat;
 pub mod headroom;
 pub mod members;
 
@@ -54,7 +55,8 @@ impl DiskMonitor {
         self.available.load(Ordering::Relaxed) < self.exhausted_bytes()
     }
 
-    pub(crate) fn used_percent(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn used_percent(&self) -> u64 {
         self.used_percent.load(Ordering::Relaxed)
     }
 
@@ -62,7 +64,8 @@ impl DiskMonitor {
         CapacityExceeded::unless_free(bytes, self.available.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn refuse_percent(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn refuse_percent(&self) -> u64 {
         self.refuse_percent
     }
 
@@ -71,7 +74,8 @@ impl DiskMonitor {
     }
 
     /// Rejects a send with `Busy` at or above the watermark.
-    pub(super) fn admit(&self) -> Result<(), BrokerError> {
+    #[doc(hidden)]
+    pub fn admit(&self) -> Result<(), BrokerError> {
         let (value, limit) = (self.used_percent(), self.refuse_percent);
         if value < limit {
             return Ok(());
@@ -97,7 +101,8 @@ impl DiskMonitor {
     }
 
     /// Measures disk usage, and reserves or releases the headroom. On error, keeps the previous values.
-    pub(crate) fn measure(&self, data: &Path) {
+    #[doc(hidden)]
+    pub fn measure(&self, data: &Path) {
         let (used, mut available) = match disk_usage(data) {
             Ok(usage) => usage,
             Err(error) => {
@@ -139,7 +144,8 @@ impl DiskMonitor {
 
 /// How many voters a group lacks for a quorum with enough free space.
 #[derive(Debug, Default)]
-pub(crate) struct QuorumCapacity {
+#[doc(hidden)]
+pub struct QuorumCapacity {
     /// Shortfall of voters below the watermark.
     full: AtomicU64,
     /// Shortfall of voters whose disks are not exhausted.
@@ -148,7 +154,8 @@ pub(crate) struct QuorumCapacity {
 
 /// The free-space check that Raft runs before it accepts a proposal or an append.
 #[derive(Debug)]
-pub(crate) struct GroupCapacity {
+#[doc(hidden)]
+pub struct GroupCapacity {
     pub disk: Arc<DiskMonitor>,
     pub quorum: Arc<QuorumCapacity>,
 }
@@ -187,7 +194,8 @@ impl CapacityCheck for WitnessCapacity {
 
 impl QuorumCapacity {
     /// Rejects a send with `Busy` unless a quorum is below the watermark.
-    pub(super) fn admit(&self) -> Result<(), BrokerError> {
+    #[doc(hidden)]
+    pub fn admit(&self) -> Result<(), BrokerError> {
         match self.full.load(Ordering::Relaxed) {
             0 => Ok(()),
             value => Err(BrokerError::Busy { what: "quorum shortfall due to disk usage", value, limit: 0 }),

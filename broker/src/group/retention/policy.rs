@@ -11,7 +11,8 @@ const DISK_BATCH: usize = 10;
 const MS_PER_HOUR: u64 = 3_600_000;
 
 #[derive(Clone, Debug)]
-pub(super) struct RetentionInput {
+#[doc(hidden)]
+pub struct RetentionInput {
     /// The group's due time in ms, or 0 if not yet known.
     pub due_time: u64,
     /// Sealed segments above the retention floor, oldest first.
@@ -39,7 +40,8 @@ pub struct PurgeOptions {
 pub type Manual = PurgeOptions;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PurgeReason {
+#[doc(hidden)]
+pub enum PurgeReason {
     Age,
     Size,
     Disk,
@@ -56,7 +58,8 @@ impl PurgeReason {
 }
 
 /// Returns how many of the oldest segments to purge, and the rule that selected the most.
-pub(super) fn decide(
+#[doc(hidden)]
+pub fn decide(
     retention: &RetentionSection,
     disk: &DiskSection,
     input: &RetentionInput,
