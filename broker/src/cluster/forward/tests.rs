@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use mq_timing::DEADLINE;
+
 use super::*;
 use crate::model::{ClientInfo, ErrorCode};
 
@@ -47,16 +49,20 @@ fn busy() -> Result<Batch> {
     failure(BrokerError::Busy { what: "bytes", value: 2, limit: 1 })
 }
 
-/// Returns the code that the caller sees, which must not depend on where the leader is.
 async fn code<const IDEMPOTENT: bool>(results: &[Result<Batch>]) -> ErrorCode {
-    let forwarder = Forwarder::new("b1".to_owned(), Duration::from_millis(200));
+    code_within::<IDEMPOTENT>(DEADLINE, results).await
+}
+
+/// Returns the code that the caller sees, which must not depend on where the leader is.
+async fn code_within<const IDEMPOTENT: bool>(leader_wait: Duration, results: &[Result<Batch>]) -> ErrorCode {
+    let forwarder = Forwarder::new("b1".to_owned(), leader_wait);
     let leader = Some(LeaderInfo { api_address: "127.0.0.1:1".to_owned(), ..LeaderInfo::default() });
     let mut codes = Vec::new();
     for me in [true, false] {
         let (_sender, leadership) =
             watch::channel(Leadership { me, ready: me, leader: leader.clone(), term: Term(1) });
         let request = Scripted::<IDEMPOTENT> { results: results.to_vec(), attempts: Arc::default() };
-        let cx = RequestContext::new(ClientInfo::default(), None);
+        let cx = RequestContext::new(ClientInfo::default(), Some(DEADLINE));
         let result = forwarder.on_leader(&cx, leadership, &request, async |_| request.next(), || ()).await;
         let result = result.and_then(|batch| batch.into_iter().collect::<Result<()>>());
         codes.push(result.map_or_else(|error| error.code, |()| ErrorCode::Ok));
@@ -69,6 +75,8 @@ async fn code<const IDEMPOTENT: bool>(results: &[Result<Batch>]) -> ErrorCode {
 #[tokio::test]
 async fn unknown_outcome_never_becomes_not_applied() {
     let no_topic = || BrokerError::UnknownTopic { topic: "t".to_owned() };
+    // Some rejections are retried until this time is up.
+    let wait = Duration::from_millis(200);
     for rejection in [
         busy(),
         failure(BrokerError::NotWritable { topic: "t".to_owned() }),
@@ -78,8 +86,8 @@ async fn unknown_outcome_never_becomes_not_applied() {
         failure(BrokerError::Stopped),
         Ok(vec![Ok(()), Err(no_topic().into())]),
     ] {
-        assert_eq!(code::<true>(&[unknown(), rejection.clone()]).await, ErrorCode::ProxyTimeout);
-        let alone = code::<true>(&[rejection]).await;
+        assert_eq!(code_within::<true>(wait, &[unknown(), rejection.clone()]).await, ErrorCode::ProxyTimeout);
+        let alone = code_within::<true>(wait, &[rejection]).await;
         assert!(Error::new(alone, String::new()).not_applied(), "{alone:?}");
     }
 }
@@ -105,12 +113,12 @@ async fn non_idempotent_request_is_not_retried_after_an_unknown_outcome() {
 /// attempts. The leader's term is `later` from then on.
 async fn fenced(fence: TermFence, me: bool, later: u64) -> (Result<Batch>, usize) {
     // Only a request without a later term waits that long.
-    let leader_wait = Duration::from_millis(if later == 2 { 50 } else { 1_000 });
+    let leader_wait = if later == 2 { Duration::from_millis(50) } else { DEADLINE };
     let forwarder = Forwarder::new("b1".to_owned(), leader_wait);
     let leader = Some(LeaderInfo { api_address: "127.0.0.1:1".to_owned(), ..LeaderInfo::default() });
     let (sender, leadership) = watch::channel(Leadership { me, ready: me, leader, term: Term(2) });
     let request = Scripted::<true> { results: vec![unknown(), Ok(vec![])], attempts: Arc::default() };
-    let cx = RequestContext { fence, ..RequestContext::new(ClientInfo::default(), None) };
+    let cx = RequestContext { fence, ..RequestContext::new(ClientInfo::default(), Some(DEADLINE)) };
     let elect = || {
         sender.send_if_modified(|now| std::mem::replace(&mut now.term, Term(later)) != now.term);
     };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::{
@@ -14,10 +15,11 @@ use mq_protocol::convert::{Arrival, encode_message};
 use mq_protocol::message::{Origin, Release, Trailer};
 use mq_protocol::{command, v2};
 use mq_raft::{Deps, GroupConfig, Limits, MemberConfig, RaftGroup, Role, Timers, Transport};
-use mq_runtime::clock::SystemClock;
+use mq_runtime::clock::{Clock, SystemClock};
 use mq_runtime::random::Random;
 use mq_store::item::EncodedItem;
 use mq_store::{Backend, OsFileSystem};
+use mq_timing::{DEADLINE, NEVER, speed_bound};
 use prost::Message;
 
 mod blocking;
@@ -35,8 +37,27 @@ use crate::state::{self, StateView};
 const SUBSCRIPTION: Subscription<'static> =
     Subscription { namespace: "", group_namespace: "", group: "g", topic: "t" };
 
+const NEVER_MS: u64 = NEVER.as_secs() * 1_000;
+
+/// The system clock with jumps forward.
+#[derive(Debug, Default)]
+struct JumpingClock {
+    skipped_ms: AtomicU64,
+}
+
+impl Clock for JumpingClock {
+    fn wall_ms(&self) -> u64 {
+        SystemClock.wall_ms()
+    }
+
+    fn monotonic_ms(&self) -> u64 {
+        SystemClock.monotonic_ms() + self.skipped_ms.load(Ordering::SeqCst)
+    }
+}
+
 /// A single-member broker group.
 struct Node {
+    clock: Arc<JumpingClock>,
     transport: Arc<Transport>,
     raft: RaftGroup,
     view: StateView,
@@ -88,21 +109,31 @@ impl Node {
             view_out.send(view).expect("the test is waiting");
             Ok(Box::new(apply))
         });
+        let clock = Arc::new(JumpingClock::default());
         let deps = Deps {
             fs: Arc::new(OsFileSystem),
-            clock: Arc::new(SystemClock::new()),
+            clock: clock.clone(),
             random: Random::from_os(),
             on_fatal: Arc::new(|fatal| panic!("{fatal}")),
         };
         let raft = RaftGroup::start(config, Arc::clone(&transport), deps, make_apply).await.expect("starts");
         let view: StateView = view.await.expect("opened");
         let consumer = ConsumeService::new("broker-a", raft.clone(), view.clone(), ConsumeSection::default());
-        let node = Self { transport, raft, view, consumer };
+        let node = Self { clock, transport, raft, view, consumer };
         let mut leadership = node.raft.leadership();
         let ready = leadership.wait_for(|leadership| leadership.me && leadership.ready);
-        let ready = tokio::time::timeout(Duration::from_secs(20), ready).await;
-        drop(ready.expect("leads within 20 s").expect("runs"));
+        let ready = tokio::time::timeout(DEADLINE, ready).await;
+        drop(ready.expect("leads").expect("runs"));
         node
+    }
+
+    /// Advances lease time. This wakes no receive that is already waiting.
+    fn skip(&self, ms: u64) {
+        self.clock.skipped_ms.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    async fn wait_for_receive(&self) {
+        wait_until("a receive waits", || self.consumer.receives() > 0).await;
     }
 
     async fn stop(self) {
@@ -119,7 +150,7 @@ impl Node {
     /// Retries until the proposal is committed. On a loaded machine the disk can stall for seconds, and
     /// proposals are rejected meanwhile.
     async fn propose(&self, items: Vec<EncodedItem>) -> Vec<ItemResult> {
-        let until = after_ms(30_000);
+        let until = deadline();
         loop {
             let term = self.raft.leadership().borrow().term;
             match self.raft.propose(term, items.clone(), until).await {
@@ -162,9 +193,10 @@ impl Node {
     }
 
     async fn receive(&self, receive: Receive) -> Vec<Delivered> {
-        let until = after_ms(30_000);
+        let until = deadline();
         loop {
-            match self.consumer.receive(receive.clone()).await {
+            let outcome = tokio::time::timeout(DEADLINE, self.consumer.receive(receive.clone())).await;
+            match outcome.expect("the poll ends") {
                 // Nothing was delivered; see `propose`.
                 Err(BrokerError::NotLeader { .. }) if Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -181,7 +213,7 @@ impl Node {
 
     async fn ack(&self, handles: &[&str]) -> Vec<Result<(), BrokerError>> {
         let handles: Vec<_> = handles.iter().map(|handle| (*handle).to_owned()).collect();
-        let until = after_ms(30_000);
+        let until = deadline();
         loop {
             match self.consumer.ack(SUBSCRIPTION, handles.clone(), until).await {
                 Err(BrokerError::NotLeader { .. }) if Instant::now() < until => {
@@ -195,6 +227,18 @@ impl Node {
 
 fn after_ms(ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(ms)
+}
+
+fn deadline() -> Instant {
+    Instant::now() + DEADLINE
+}
+
+async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let until = deadline();
+    while !condition() {
+        assert!(Instant::now() < until, "timed out waiting until {description}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }
 
 /// An id in the 34-character form that the official clients generate.
@@ -222,7 +266,7 @@ fn message(queue: u32, tag: &str, body: String) -> EncodedItem {
     EncodedItem::new(command::MESSAGE, encoded.flags, 1, &encoded.parts())
 }
 
-/// Returns a receive for up to 32 messages, invisible for 30 s, that polls for `poll_ms`.
+/// Returns a receive for up to 32 messages, invisible for [`NEVER`], that polls for `poll_ms`.
 fn poll(poll_ms: u64) -> Receive {
     Receive {
         namespace: String::new(),
@@ -231,12 +275,12 @@ fn poll(poll_ms: u64) -> Receive {
         topic: "t".to_owned(),
         filter: Filter::all(),
         batch: 32,
-        invisible: Some(Duration::from_secs(30)),
+        invisible: Some(NEVER),
         auto_renew: false,
         client_id: "client".to_owned(),
         attempt_id: String::new(),
         poll_until: after_ms(poll_ms),
-        deadline: after_ms(poll_ms + 10_000),
+        deadline: after_ms(poll_ms) + DEADLINE,
         queue: None,
     }
 }
@@ -270,14 +314,15 @@ async fn concurrent_receives_never_overlap() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 4).await;
     node.send((0..400).map(|number| (number % 4, "", number.to_string()))).await;
-    let shared = &node;
+    let (shared, until) = (&node, deadline());
     let one = || async move {
         let mut got = Vec::new();
         loop {
             let delivered = shared.receive(Receive { batch: 7, ..poll(300) }).await;
-            if delivered.is_empty() {
+            if delivered.is_empty() && shared.view.in_flight() >= 400 {
                 return got;
             }
+            assert!(Instant::now() < until, "{} in flight", shared.view.in_flight());
             got.extend(delivered);
         }
     };
@@ -300,23 +345,23 @@ async fn unacked_message_is_redelivered_and_the_old_handle_is_stale() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
     node.send([(0, "", "m".to_owned())]).await;
-    let short_invisible = || Receive { invisible: Some(Duration::from_millis(600)), ..poll(5_000) };
-    let first = node.receive(short_invisible()).await;
-    assert_eq!(bodies(&first), ["m"]);
     let at = Instant::now();
-    let second = node.receive(short_invisible()).await;
+    let first = node.receive(Receive { invisible: Some(Duration::from_millis(600)), ..poll(NEVER_MS) }).await;
+    assert_eq!(bodies(&first), ["m"]);
+    let second = node.receive(poll(NEVER_MS)).await;
     let after = at.elapsed();
     assert_eq!(bodies(&second), ["m"]);
     assert_eq!(system(&second[0]).delivery_attempt(), 2);
     assert!(after >= Duration::from_millis(500), "redelivered too early: {after:?}");
-    assert!(after < Duration::from_millis(1_600), "redelivered too late: {after:?}");
+    assert!(after < speed_bound(Duration::from_millis(1_600)), "redelivered too late: {after:?}");
     assert_eq!(system(&second[0]).queue_offset(), 0, "same queue offset");
     assert_ne!(handle(&first[0]), handle(&second[0]));
     let stale = node.ack(&[handle(&first[0])]).await;
     assert!(matches!(stale[0], Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
     assert!(node.ack(&[handle(&second[0])]).await[0].is_ok());
     assert!(node.ack(&[handle(&second[0])]).await[0].is_ok(), "a duplicate ack succeeds");
-    assert!(node.receive(poll(800)).await.is_empty(), "acknowledged");
+    node.skip(NEVER_MS);
+    assert!(node.receive(poll(100)).await.is_empty(), "acknowledged");
     node.stop().await;
 }
 
@@ -324,19 +369,22 @@ async fn unacked_message_is_redelivered_and_the_old_handle_is_stale() {
 async fn long_poll_gets_a_message_that_another_consumer_did_not_ack() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
-    let short_invisible = || Receive { invisible: Some(Duration::from_secs(2)), ..poll(12_000) };
+    let short_invisible = || Receive { invisible: Some(Duration::from_secs(2)), ..poll(NEVER_MS) };
     let receive = || async { (node.receive(short_invisible()).await, Instant::now()) };
     let sending = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        wait_until("both receives wait", || node.consumer.receives() == 2).await;
+        let sent = Instant::now();
         node.send([(0, "", "m".to_owned())]).await;
+        sent
     };
-    let (one, other, ()) = tokio::join!(receive(), receive(), sending);
-    let (first, second) = if one.1 < other.1 { (one, other) } else { (other, one) };
+    let (one, other, sent) = tokio::join!(receive(), receive(), sending);
+    let (first, second) = if system(&one.0[0]).delivery_attempt() == 1 { (one, other) } else { (other, one) };
     assert_eq!((bodies(&first.0), bodies(&second.0)), (vec!["m".to_owned()], vec!["m".to_owned()]));
     assert_eq!(system(&first.0[0]).delivery_attempt(), 1);
     assert_eq!(system(&second.0[0]).delivery_attempt(), 2);
-    let after = second.1 - first.1;
-    assert!((1_500..3_000).contains(&after.as_millis()), "expected redelivery on expiry: {after:?}");
+    let after = second.1 - sent;
+    let expected = Duration::from_millis(1_500)..speed_bound(Duration::from_secs(3));
+    assert!(expected.contains(&after), "expected redelivery on expiry: {after:?}");
     node.stop().await;
 }
 
@@ -347,7 +395,7 @@ async fn acks_and_deliveries_survive_stop_and_kill() {
     node.send((0..6).map(|number| (number % 2, "", number.to_string()))).await;
     let mut acked = BTreeSet::new();
     for round in 0..2 {
-        let delivered = node.receive(Receive { batch: 2, ..poll(2_000) }).await;
+        let delivered = node.receive(Receive { batch: 2, ..poll(NEVER_MS) }).await;
         assert_eq!(delivered.len(), 2, "round {round}");
         let handles: Vec<_> = delivered.iter().map(handle).collect();
         assert!(node.ack(&handles).await.iter().all(Result::is_ok));
@@ -359,10 +407,10 @@ async fn acks_and_deliveries_survive_stop_and_kill() {
         }
         node = Node::start(dir.path()).await;
     }
-    let held = node.receive(Receive { batch: 1, ..poll(2_000) }).await;
+    let held = node.receive(Receive { batch: 1, ..poll(NEVER_MS) }).await;
     node.kill().await;
     let node = Node::start(dir.path()).await;
-    let rest = node.receive(poll(2_000)).await;
+    let rest = node.receive(poll(NEVER_MS)).await;
     assert_eq!(rest.len(), 1, "an in-flight message is not redelivered");
     let all: BTreeSet<_> = bodies(&rest).into_iter().chain(bodies(&held)).chain(acked).collect();
     assert_eq!(all.len(), 6);
@@ -375,23 +423,18 @@ async fn invalid_handles_are_rejected_individually() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send((0..2).map(|number| (0, "", number.to_string()))).await;
-    let delivered = node.receive(poll(2_000)).await;
-    let changed = node.consumer.change_invisible(
-        SUBSCRIPTION,
-        handle(&delivered[1]),
-        Duration::from_secs(60),
-        None,
-        after_ms(5_000),
-    );
+    let delivered = node.receive(poll(NEVER_MS)).await;
+    let changed =
+        node.consumer.change_invisible(SUBSCRIPTION, handle(&delivered[1]), NEVER, None, deadline());
     let changed = changed.await.expect("changed");
     let outcomes = node.ack(&["foreign", handle(&delivered[0]), handle(&delivered[1]), &changed, ""]).await;
     let ok: Vec<bool> = outcomes.iter().map(Result::is_ok).collect();
     assert_eq!(ok, [false, true, false, true, false], "{outcomes:?}");
     let elsewhere = Subscription { topic: "other", ..SUBSCRIPTION };
-    let unknown = node.consumer.ack(elsewhere, vec![changed.clone()], after_ms(5_000)).await;
+    let unknown = node.consumer.ack(elsewhere, vec![changed.clone()], deadline()).await;
     assert!(matches!(unknown, Err(BrokerError::UnknownTopic { .. })), "{unknown:?}");
     let stale =
-        node.consumer.change_invisible(SUBSCRIPTION, &changed, Duration::ZERO, None, after_ms(5_000)).await;
+        node.consumer.change_invisible(SUBSCRIPTION, &changed, Duration::ZERO, None, deadline()).await;
     assert!(matches!(stale, Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
     node.stop().await;
 }
@@ -401,23 +444,18 @@ async fn zero_invisible_duration_redelivers_immediately() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
-    let first = node.receive(poll(2_000)).await;
-    let waiting = node.receive(poll(5_000));
+    let first = node.receive(poll(NEVER_MS)).await;
+    let waiting = node.receive(poll(NEVER_MS));
     let changing = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        let change = node.consumer.change_invisible(
-            SUBSCRIPTION,
-            handle(&first[0]),
-            Duration::ZERO,
-            None,
-            after_ms(5_000),
-        );
+        node.wait_for_receive().await;
+        let change =
+            node.consumer.change_invisible(SUBSCRIPTION, handle(&first[0]), Duration::ZERO, None, deadline());
         change.await.expect("changed");
         Instant::now()
     };
     let (again, changed) = tokio::join!(waiting, changing);
     assert_eq!(system(&again[0]).delivery_attempt(), 2);
-    assert!(changed.elapsed() < Duration::from_secs(1), "{:?}", changed.elapsed());
+    assert!(changed.elapsed() < speed_bound(Duration::from_secs(1)), "{:?}", changed.elapsed());
     node.stop().await;
 }
 
@@ -426,9 +464,9 @@ async fn long_poll_wakes_for_a_match_after_many_skipped_messages() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 2).await;
     let waiting =
-        node.receive(Receive { filter: Filter::tags("yes || never").expect("two tags"), ..poll(10_000) });
+        node.receive(Receive { filter: Filter::tags("yes || never").expect("two tags"), ..poll(NEVER_MS) });
     let sending = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        node.wait_for_receive().await;
         for block in 0..5 {
             node.send((0..1_000).map(|number| (0, "no", format!("{block}-{number}")))).await;
         }
@@ -437,7 +475,7 @@ async fn long_poll_wakes_for_a_match_after_many_skipped_messages() {
     };
     let (delivered, sent) = tokio::join!(waiting, sending);
     assert_eq!(bodies(&delivered), ["wanted"]);
-    assert!(sent.elapsed() < Duration::from_secs(1), "{:?}", sent.elapsed());
+    assert!(sent.elapsed() < speed_bound(Duration::from_secs(1)), "{:?}", sent.elapsed());
     assert!(node.receive(poll(300)).await.is_empty(), "skipped messages are never delivered to this group");
     node.stop().await;
 }
@@ -449,10 +487,14 @@ async fn cursor_advances_past_a_few_skipped_messages_during_the_poll() {
     // "Aa" and "BB" have the same hash: the record decides.
     node.send([(0, "BB", "0".to_owned()), (0, "", "1".to_owned())]).await;
     let filter = Filter::tags("Aa").expect("a tag");
-    assert!(node.receive(Receive { filter: filter.clone(), ..poll(700) }).await.is_empty());
+    let cursor = || node.consumer.committed(SUBSCRIPTION, 0).ok().flatten();
+    tokio::select! {
+        delivered = node.receive(Receive { filter: filter.clone(), ..poll(NEVER_MS) }) => panic!("{delivered:?}"),
+        () = wait_until("the cursor advances", || cursor() == Some(2)) => {}
+    }
     assert!(node.receive(poll(300)).await.is_empty(), "the cursor advanced");
     node.send([(0, "Aa", "2".to_owned())]).await;
-    assert_eq!(bodies(&node.receive(Receive { filter, ..poll(2_000) }).await), ["2"]);
+    assert_eq!(bodies(&node.receive(Receive { filter, ..poll(NEVER_MS) }).await), ["2"]);
     node.stop().await;
 }
 
@@ -461,17 +503,21 @@ async fn client_termination_releases_auto_renewed_deliveries() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
-    let gone = Receive { auto_renew: true, invisible: None, client_id: "gone".to_owned(), ..poll(2_000) };
+    let gone = Receive { auto_renew: true, invisible: None, client_id: "gone".to_owned(), ..poll(NEVER_MS) };
     let first = node.receive(gone).await;
     let granted = system(&first[0]).invisible_duration.expect("granted");
     assert_eq!(granted.seconds, 30);
-    node.consumer.client_gone("other", after_ms(5_000)).await.expect("nothing to do");
+    node.consumer.client_gone("other", deadline()).await.expect("nothing to do");
     let at = Instant::now();
-    node.consumer.client_gone("gone", after_ms(5_000)).await.expect("applied");
-    let again = node.receive(poll(5_000)).await;
+    node.consumer.client_gone("gone", deadline()).await.expect("applied");
+    // The poll outlasts the remaining second, but not the granted duration.
+    let again = node.receive(poll(15_000)).await;
     assert_eq!(bodies(&again), ["m"]);
     let after = at.elapsed();
-    assert!((800..2_500).contains(&after.as_millis()), "{after:?}");
+    assert!(
+        (Duration::from_millis(800)..speed_bound(Duration::from_millis(2_500))).contains(&after),
+        "{after:?}"
+    );
     node.stop().await;
 }
 
@@ -481,7 +527,8 @@ async fn empty_poll_times_out_and_unknown_names_fail_immediately() {
     let node = Node::with_topic(dir.path(), 1).await;
     let at = Instant::now();
     assert!(node.receive(poll(400)).await.is_empty());
-    assert!((380..900).contains(&at.elapsed().as_millis()), "{:?}", at.elapsed());
+    let expected = Duration::from_millis(380)..speed_bound(Duration::from_millis(900));
+    assert!(expected.contains(&at.elapsed()), "{:?}", at.elapsed());
     let unknown = node.consumer.receive(Receive { topic: "x".to_owned(), ..poll(5_000) }).await;
     assert!(matches!(unknown, Err(BrokerError::UnknownTopic { .. })), "{unknown:?}");
     let unknown = node.consumer.receive(Receive { group: "x".to_owned(), ..poll(5_000) }).await;
@@ -497,7 +544,7 @@ async fn digest_is_unchanged_after_log_replay() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 2).await;
     node.send((0..50).map(|number| (number % 2, "", number.to_string()))).await;
-    let delivered = node.receive(Receive { batch: 10, ..poll(2_000) }).await;
+    let delivered = node.receive(Receive { batch: 10, ..poll(NEVER_MS) }).await;
     assert!(node.ack(&[handle(&delivered[3])]).await[0].is_ok());
     node.propose(vec![mark(77)]).await;
     let first = digest(&node, 77).await;
@@ -529,14 +576,14 @@ async fn state_is_the_same_from_a_checkpoint_and_from_the_log() {
     let node = Node::with_topic(dir.path(), 2).await;
     node.send((0..20).map(|number| (number % 2, "", number.to_string()))).await;
     node.propose(vec![topic("u", topic_command::Action::Create)]).await;
-    node.receive(Receive { batch: 5, ..poll(2_000) }).await;
+    node.receive(Receive { batch: 5, ..poll(NEVER_MS) }).await;
     node.stop().await;
     let node = Node::start(dir.path()).await;
     // After the checkpoint: delete and recreate a topic that it contains, and append to the queues.
     node.propose(vec![topic("u", topic_command::Action::Delete)]).await;
     node.propose(vec![topic("u", topic_command::Action::Create)]).await;
     node.send((0..7).map(|number| (number % 2, "", format!("later {number}")))).await;
-    let delivered = node.receive(Receive { batch: 3, ..poll(2_000) }).await;
+    let delivered = node.receive(Receive { batch: 3, ..poll(NEVER_MS) }).await;
     assert!(node.ack(&[handle(&delivered[0])]).await[0].is_ok());
     node.propose(vec![mark(5)]).await;
     let before = digest(&node, 5).await;
@@ -561,28 +608,19 @@ async fn checkpoints_are_periodic_and_skipped_when_idle() {
     };
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
-    let until = after_ms(15_000);
-    while checkpoints().is_empty() {
-        assert!(Instant::now() < until, "no checkpoint within 15 s");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait_until("a checkpoint exists", || !checkpoints().is_empty()).await;
     let first = checkpoints();
     tokio::time::sleep(Duration::from_millis(6_500)).await;
     assert_eq!(checkpoints(), first, "nothing was applied since");
     node.kill().await;
     let node = Node::start(dir.path()).await;
-    assert_eq!(bodies(&node.receive(poll(2_000)).await), ["m"]);
+    assert_eq!(bodies(&node.receive(poll(NEVER_MS)).await), ["m"]);
     node.stop().await;
 }
 
 async fn digest(node: &Node, mark: u64) -> mq_store::DigestReport {
-    for _ in 0..500 {
-        if let Some(report) = node.view.digest(mark) {
-            return report;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("no digest within 10 s");
+    wait_until("the digest is ready", || node.view.digest(mark).is_some()).await;
+    node.view.digest(mark).expect("ready")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -597,7 +635,7 @@ async fn state_views_remain_valid_after_the_state_is_reopened() {
     node.send([(0, "", "after".to_owned())]).await;
     let queue = mq_store::QueueId::new(1, 1, 0);
     assert_eq!(view.queue_range(queue), (0, 2), "an old view sees the new state");
-    let bodies = bodies(&node.receive(poll(5_000)).await);
+    let bodies = bodies(&node.receive(poll(NEVER_MS)).await);
     assert_eq!(bodies, ["before", "after"], "each once, in order");
     node.stop().await;
 }

@@ -10,9 +10,8 @@ use crate::state::MAX_IN_FLIGHT_PER_QUEUE;
 /// Ends the invisible duration of deliveries after `ms`.
 pub(super) async fn postpone(node: &Node, delivered: &[Delivered], ms: u64) {
     for one in delivered {
-        let (duration, deadline) = (Duration::from_millis(ms), after_ms(30_000));
         node.consumer
-            .change_invisible(SUBSCRIPTION, handle(one), duration, None, deadline)
+            .change_invisible(SUBSCRIPTION, handle(one), Duration::from_millis(ms), None, deadline())
             .await
             .expect("changed");
     }
@@ -34,7 +33,7 @@ async fn message_near_the_grpc_limit_is_delivered_alone() {
         for attempt in 1..=2 {
             let mut all = Vec::new();
             for expected in [&[1, 2][..], &[LARGE], &[3, 4]] {
-                let delivered = node.receive(poll(5_000)).await;
+                let delivered = node.receive(poll(NEVER_MS)).await;
                 assert_eq!(sizes(&delivered), expected, "ordered: {ordered}, attempt {attempt}");
                 all.extend(delivered);
             }
@@ -50,9 +49,9 @@ async fn retries_do_not_starve_a_large_message() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "x".to_owned()), (0, "", "x".repeat(4 << 20))]).await;
-    postpone(&node, &node.receive(poll(5_000)).await, 0).await;
-    assert_eq!(sizes(&node.receive(poll(5_000)).await), [4 << 20]);
-    assert_eq!(sizes(&node.receive(poll(5_000)).await), [1]);
+    postpone(&node, &node.receive(poll(NEVER_MS)).await, 0).await;
+    assert_eq!(sizes(&node.receive(poll(NEVER_MS)).await), [4 << 20]);
+    assert_eq!(sizes(&node.receive(poll(NEVER_MS)).await), [1]);
     node.stop().await;
 }
 
@@ -68,11 +67,11 @@ async fn retries_keep_their_priority() {
     };
     assert_eq!(node.propose(vec![encode_item(command::TOPIC, &priority)]).await[0].code(), Code::Ok);
     node.send([(0, "", "low retry".to_owned()), (1, "", "middle retry".to_owned())]).await;
-    postpone(&node, &node.receive(poll(5_000)).await, 0).await;
+    postpone(&node, &node.receive(poll(NEVER_MS)).await, 0).await;
     node.send([(0, "low"), (1, "middle"), (2, "high")].map(|(queue, body)| (queue, "", body.to_owned())))
         .await;
     for expected in ["high", "middle retry", "middle", "low retry", "low"] {
-        assert_eq!(bodies(&node.receive(Receive { batch: 1, ..poll(5_000) }).await), [expected]);
+        assert_eq!(bodies(&node.receive(Receive { batch: 1, ..poll(NEVER_MS) }).await), [expected]);
     }
     node.stop().await;
 }
@@ -119,7 +118,7 @@ async fn postponed_retries_do_not_hold_up_new_messages() {
             node.propose(changes.collect()).await;
         }
     }
-    assert_eq!(bodies(&node.receive(poll(5_000)).await), ["new"]);
+    assert_eq!(bodies(&node.receive(poll(NEVER_MS)).await), ["new"]);
     assert_eq!(node.view.in_flight(), 2 * LIMIT + 1);
     node.stop().await;
 }

@@ -10,7 +10,7 @@ fn short_invisible(group: &str, topic: &str) -> Receive {
         group: group.to_owned(),
         topic: topic.to_owned(),
         invisible: Some(Duration::from_millis(300)),
-        ..poll(3_000)
+        ..poll(NEVER_MS)
     }
 }
 
@@ -22,16 +22,11 @@ pub(super) async fn dead_letters(node: &Node, count: usize) -> Vec<Delivered> {
         ..SubscriptionGroupCommand::default()
     };
     node.propose(vec![EncodedItem::new(command::SUBSCRIPTION_GROUP, 0, 1, &[&reader.encode_to_vec()])]).await;
-    let until = after_ms(15_000);
-    while node.view.topic("", "%DLQ%g").is_none() {
-        assert!(Instant::now() < until, "no dead letter topic within 15 s");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let mut found = Vec::new();
+    wait_until("the dead-letter topic exists", || node.view.topic("", "%DLQ%g").is_some()).await;
+    let (mut found, until) = (Vec::new(), deadline());
     while found.len() < count {
-        assert!(Instant::now() < until, "{} of {count} dead letters within 15 s", found.len());
-        let receive =
-            Receive { invisible: Some(Duration::from_secs(60)), ..short_invisible("reader", "%DLQ%g") };
+        assert!(Instant::now() < until, "{} of {count} dead letters", found.len());
+        let receive = Receive { invisible: Some(NEVER), ..short_invisible("reader", "%DLQ%g") };
         found.extend(node.receive(receive).await);
     }
     found
@@ -51,7 +46,7 @@ async fn message_is_dead_lettered_after_its_last_attempt() {
     }
     let began = Instant::now();
     let dead = dead_letters(&node, 1).await;
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(began.elapsed() < speed_bound(Duration::from_secs(5)), "{:?}", began.elapsed());
     assert_eq!(bodies(&dead), ["m"]);
     let origin = system(&dead[0]).dead_letter_queue.clone().expect("an origin");
     assert_eq!((origin.topic.as_str(), origin.message_id.as_str()), ("t", super::message_id("m").as_str()));
@@ -83,9 +78,7 @@ async fn ordered_group_continues_after_a_dead_letter() {
     }
     assert_eq!(seen, [1, 2]);
     for expected in ["m2", "m3"] {
-        let delivered = node
-            .receive(Receive { invisible: Some(Duration::from_secs(20)), ..short_invisible("g", "t") })
-            .await;
+        let delivered = node.receive(Receive { invisible: Some(NEVER), ..short_invisible("g", "t") }).await;
         assert_eq!(bodies(&delivered), [expected]);
         assert!(node.ack(&[handle(&delivered[0])]).await[0].is_ok());
     }
@@ -100,18 +93,12 @@ async fn forwarding_to_the_dead_letter_queue_is_idempotent() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "", "m".to_owned())]).await;
-    let first = node.receive(poll(2_000)).await;
+    let first = node.receive(poll(NEVER_MS)).await;
     let forward = |handle: String| {
         let consumer = Arc::clone(&node.consumer);
-        async move { consumer.forward_to_dead_letter_queue(SUBSCRIPTION, &handle, after_ms(5_000)).await }
+        async move { consumer.forward_to_dead_letter_queue(SUBSCRIPTION, &handle, deadline()).await }
     };
-    let changed = node.consumer.change_invisible(
-        SUBSCRIPTION,
-        handle(&first[0]),
-        Duration::from_secs(20),
-        None,
-        after_ms(5_000),
-    );
+    let changed = node.consumer.change_invisible(SUBSCRIPTION, handle(&first[0]), NEVER, None, deadline());
     let changed = changed.await.expect("changed");
     let stale = forward(handle(&first[0]).to_owned()).await;
     assert!(matches!(stale, Err(BrokerError::InvalidHandle { .. })), "{stale:?}");
@@ -145,14 +132,13 @@ async fn log_overhead_of_a_failing_message_is_bounded() {
     for attempt in 1..=17 {
         let mut got = Vec::new();
         while got.len() < MESSAGES as usize {
-            let receive = Receive { invisible: Some(Duration::from_secs(30)), ..poll(5_000) };
-            let delivered = node.receive(receive).await;
+            let delivered = node.receive(poll(NEVER_MS)).await;
             assert!(!delivered.is_empty(), "attempt {attempt}: {} of {MESSAGES}", got.len());
             assert!(delivered.iter().all(|one| system(one).delivery_attempt() == attempt));
             got.extend(delivered);
         }
         let nacks = got.iter().map(|one| {
-            node.consumer.change_invisible(SUBSCRIPTION, handle(one), Duration::ZERO, None, after_ms(20_000))
+            node.consumer.change_invisible(SUBSCRIPTION, handle(one), Duration::ZERO, None, deadline())
         });
         for changed in futures::future::join_all(nacks).await {
             changed.expect("nacked");

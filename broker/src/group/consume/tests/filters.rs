@@ -44,7 +44,7 @@ async fn sql_filter_delivers_only_matching_messages() {
     ])
     .await;
     let filter = Filter::sql("price BETWEEN 10 AND 20 AND region = 'eu'").expect("valid SQL");
-    let delivered = node.receive(Receive { filter: filter.clone(), ..poll(2_000) }).await;
+    let delivered = node.receive(Receive { filter: filter.clone(), ..poll(NEVER_MS) }).await;
     assert_eq!(bodies(&delivered), ["in", "edge"]);
     assert!(node.receive(Receive { filter, ..poll(400) }).await.is_empty());
     assert!(node.receive(poll(300)).await.is_empty(), "skipped messages are never delivered to this group");
@@ -56,9 +56,9 @@ async fn sql_filter_finds_a_match_after_thousands_of_messages() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     let filter = Filter::sql("kind = 'wanted'").expect("valid SQL");
-    let waiting = node.receive(Receive { filter, batch: 1, ..poll(10_000) });
+    let waiting = node.receive(Receive { filter, batch: 1, ..poll(NEVER_MS) });
     let sending = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        node.wait_for_receive().await;
         for _ in 0..5 {
             node.propose((0..1_000).map(|_| with_properties("no", &[("kind", "other")])).collect()).await;
         }
@@ -67,7 +67,7 @@ async fn sql_filter_finds_a_match_after_thousands_of_messages() {
     };
     let (delivered, sent) = tokio::join!(waiting, sending);
     assert_eq!(bodies(&delivered), ["yes"]);
-    assert!(sent.elapsed() < Duration::from_secs(1), "{:?}", sent.elapsed());
+    assert!(sent.elapsed() < speed_bound(Duration::from_secs(1)), "{:?}", sent.elapsed());
     node.stop().await;
 }
 
@@ -81,15 +81,13 @@ async fn skipped_retries_do_not_starve_new_messages() {
         node.propose(vec![with_body(&format!("old {number}"), &large, &[("kind", "a")])]).await;
     }
     let filter_for = |kind: &str| Filter::sql(&format!("kind = '{kind}'")).expect("valid SQL");
-    let short_invisible =
-        Receive { filter: filter_for("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
     let mut taken = 0;
     while taken < 3 {
-        taken += node.receive(short_invisible.clone()).await.len();
+        taken += node.receive(Receive { filter: filter_for("a"), ..poll(NEVER_MS) }).await.len();
     }
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    node.skip(NEVER_MS);
     node.propose(vec![with_properties("new", &[("kind", "b")])]).await;
-    let delivered = node.receive(Receive { filter: filter_for("b"), ..poll(5_000) }).await;
+    let delivered = node.receive(Receive { filter: filter_for("b"), ..poll(NEVER_MS) }).await;
     assert_eq!(bodies(&delivered), ["new"]);
     node.stop().await;
 }
@@ -104,10 +102,10 @@ async fn skipped_retry_is_dead_lettered_and_unblocks_its_queue() {
     node.send([(0, "a", "old".to_owned())]).await;
     let filter_for = |tag| Filter::tags(tag).expect("a tag");
     let short_invisible =
-        Receive { filter: filter_for("a"), invisible: Some(Duration::from_millis(300)), ..poll(3_000) };
+        Receive { filter: filter_for("a"), invisible: Some(Duration::from_millis(300)), ..poll(NEVER_MS) };
     assert_eq!(bodies(&node.receive(short_invisible).await), ["old"]);
     node.send([(0, "b", "new".to_owned())]).await;
-    let delivered = node.receive(Receive { filter: filter_for("b"), ..poll(8_000) }).await;
+    let delivered = node.receive(Receive { filter: filter_for("b"), ..poll(NEVER_MS) }).await;
     assert_eq!(bodies(&delivered), ["new"]);
     assert_eq!(bodies(&dead_letters(&node, 1).await), ["old"], "nothing is lost");
     maintenance.stopping.cancel();

@@ -50,9 +50,8 @@ async fn send(node: &Node, bodies: &[&str]) {
 
 /// Receives exactly these messages.
 async fn expect(node: &Node, expected: &[&str]) -> Vec<Delivered> {
-    let poll_ms = if expected.is_empty() { 100 } else { 60_000 };
-    let delivered =
-        node.receive(Receive { invisible: Some(Duration::from_secs(600)), ..poll(poll_ms) }).await;
+    let poll_ms = if expected.is_empty() { 100 } else { NEVER_MS };
+    let delivered = node.receive(poll(poll_ms)).await;
     assert_eq!(bodies(&delivered), expected);
     delivered
 }
@@ -79,12 +78,13 @@ async fn three_consumers_receive_a_message_group_in_order() {
     let node = ordered(dir.path(), 2).await;
     node.propose((0..200).map(|number| grouped(1, "only", &format!("{number:03}"))).collect()).await;
     let seen = parking_lot::Mutex::new(Vec::new());
-    let (shared, seen_by_all) = (&node, &seen);
+    let (shared, seen_by_all, until) = (&node, &seen, deadline());
     let one = |client: &'static str| async move {
-        loop {
-            let delivered = shared.receive(poll_as(client, "", 1_500)).await;
+        while seen_by_all.lock().len() < 200 {
+            let delivered = shared.receive(poll_as(client, "", 300)).await;
             if delivered.is_empty() {
-                return;
+                assert!(Instant::now() < until, "received only {:?}", seen_by_all.lock());
+                continue;
             }
             assert_eq!(delivered.len(), 1, "one message per message group at a time");
             seen_by_all.lock().push(bodies(&delivered).remove(0));
@@ -94,6 +94,7 @@ async fn three_consumers_receive_a_message_group_in_order() {
     tokio::join!(one("a"), one("b"), one("c"));
     let expected: Vec<_> = (0..200).map(|number| format!("{number:03}")).collect();
     assert_eq!(*seen.lock(), expected);
+    expect(&node, &[]).await;
     node.stop().await;
 }
 
@@ -104,17 +105,16 @@ async fn at_level_2_an_unacked_batch_blocks_its_queue_and_is_redelivered_in_orde
     let items =
         ["a", "b", "c", "a", "d"].iter().zip(0..).map(|(group, n)| grouped(0, group, &format!("{n}{group}")));
     node.propose(items.collect()).await;
-    let short_invisible =
-        || Receive { invisible: Some(Duration::from_millis(1_500)), ..poll_as("x", "", 3_000) };
-    let first = node.receive(short_invisible()).await;
+    let first = node.receive(poll_as("x", "", NEVER_MS)).await;
     assert_eq!(bodies(&first), ["0a", "1b", "2c"], "up to the second message of a message group");
     assert!(node.ack(&[handle(&first[1])]).await[0].is_ok());
     assert!(node.receive(poll_as("y", "", 500)).await.is_empty(), "two messages of the batch are in flight");
-    let second = node.receive(short_invisible()).await;
+    node.skip(NEVER_MS);
+    let second = node.receive(poll_as("x", "", NEVER_MS)).await;
     assert_eq!(bodies(&second), ["0a", "2c"], "the rest of the batch, in order");
     assert!(second.iter().all(|one| system(one).delivery_attempt() == 2));
     assert!(node.ack(&[handle(&second[0]), handle(&second[1])]).await.iter().all(Result::is_ok));
-    assert_eq!(bodies(&node.receive(short_invisible()).await), ["3a", "4d"]);
+    assert_eq!(bodies(&node.receive(poll_as("x", "", NEVER_MS)).await), ["3a", "4d"]);
     node.stop().await;
 }
 
@@ -136,7 +136,7 @@ async fn retried_receive_gets_the_lost_response_immediately() {
     node = Node::start(dir.path()).await;
     let at = Instant::now();
     let again = node.receive(poll_as("x", "X", 5_000)).await;
-    assert!(at.elapsed() < Duration::from_secs(2), "{:?}", at.elapsed());
+    assert!(at.elapsed() < speed_bound(Duration::from_secs(2)), "{:?}", at.elapsed());
     let sorted = |delivered: &[Delivered]| bodies(delivered).into_iter().collect::<BTreeSet<_>>();
     assert_eq!(sorted(&again), sorted(&lost));
     assert!(again.iter().all(|one| system(one).delivery_attempt() == 1), "no new attempt");
@@ -165,7 +165,7 @@ async fn unacked_and_postponed_messages_block_only_their_message_group() {
     ack(&node, &first[..1]).await;
     assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("leads"), Some(1));
     expect(&node, &["a2"]).await;
-    node.consumer.commit_offset(SUBSCRIPTION, 0, 3, after_ms(30_000)).await.expect("reset");
+    node.consumer.commit_offset(SUBSCRIPTION, 0, 3, deadline()).await.expect("reset");
     expect(&node, &["b2", "c1", "a3", "d1"]).await;
     node.stop().await;
 }
@@ -199,7 +199,7 @@ async fn deliveries_from_level_2_block_only_their_message_group_after_the_raise(
     let first = expect(&node, &["a1", "b1"]).await;
     ack(&node, &first[1..]).await;
     expect(&node, &[]).await;
-    let raise = node.raft.raise_feature_level(INDEPENDENT_DELIVERIES, after_ms(30_000));
+    let raise = node.raft.raise_feature_level(INDEPENDENT_DELIVERIES, deadline());
     let (_, raised) = tokio::join!(expect(&node, &["b2", "c1"]), raise);
     raised.expect("raised");
     ack(&node, &first[..1]).await;
@@ -232,7 +232,7 @@ async fn waiting_messages_follow_changes_of_the_filter_and_the_group() {
     send(&node, &["a1", "a2", "a3", "a4", "a5"]).await;
     ack(&node, &expect(&node, &["a1"]).await).await;
     let filter = Filter::sql("UNIQ_KEY = 'a4'").expect("valid SQL");
-    let matching = node.receive(Receive { filter, ..poll(5_000) }).await;
+    let matching = node.receive(Receive { filter, ..poll(NEVER_MS) }).await;
     assert_eq!(bodies(&matching), ["a4"]);
     push::set_group(&node, |group| group.ordered = Some(false)).await;
     tokio::join!(expect(&node, &["a5"]), ack(&node, &matching));
@@ -264,7 +264,7 @@ async fn concurrent_failing_consumers_keep_every_message_group_in_order() {
         grouped(group % 2, &group.to_string(), &body)
     });
     node.propose(items.collect()).await;
-    let (owed, until) = (parking_lot::Mutex::new(owed), after_ms(60_000));
+    let (owed, until) = (parking_lot::Mutex::new(owed), deadline());
     let consume = async |batch: usize| {
         while owed.lock().values().any(|bodies| !bodies.is_empty()) {
             assert!(Instant::now() < until, "undelivered: {:?}", owed.lock());

@@ -14,7 +14,7 @@ fn pull(offset: u64, poll_ms: u64) -> Pull {
         filter: Filter::all(),
         batch: 3,
         poll_until: after_ms(poll_ms),
-        deadline: after_ms(poll_ms + 10_000),
+        deadline: after_ms(poll_ms) + DEADLINE,
     }
 }
 
@@ -41,13 +41,13 @@ async fn pull_reads_from_an_offset_and_leaves_nothing_in_flight() {
     assert_eq!((none.messages.len(), none.next_offset, none.out_of_range), (0, 5, false));
     let above = node.consumer.pull(pull(9, 5_000)).await.expect("immediate response");
     assert!(above.out_of_range && above.next_offset == 5);
-    let waiting = node.consumer.pull(pull(5, 5_000));
+    let waiting = tokio::time::timeout(DEADLINE, node.consumer.pull(pull(5, NEVER_MS)));
     let sending = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        node.wait_for_receive().await;
         node.send([(0, "", "5".to_owned())]).await;
     };
     let (woken, ()) = tokio::join!(waiting, sending);
-    assert_eq!(texts(&woken.expect("read").messages), ["5"]);
+    assert_eq!(texts(&woken.expect("woken").expect("read").messages), ["5"]);
     assert_eq!(node.view.in_flight(), 0);
     node.stop().await;
 }
@@ -59,15 +59,15 @@ async fn committed_offset_survives_a_crash() {
     let node = Node::with_topic(dir.path(), 1).await;
     node.send((0..5).map(|number| (0, "", number.to_string()))).await;
     assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), None);
-    let commit = |offset| node.consumer.commit_offset(SUBSCRIPTION, 0, offset, after_ms(5_000));
+    let commit = |offset| node.consumer.commit_offset(SUBSCRIPTION, 0, offset, deadline());
     assert!(matches!(commit(6).await, Err(BrokerError::OffsetOutOfRange { .. })));
     commit(3).await.expect("committed");
-    let unknown = node.consumer.commit_offset(SUBSCRIPTION, 1, 0, after_ms(5_000)).await;
+    let unknown = node.consumer.commit_offset(SUBSCRIPTION, 1, 0, deadline()).await;
     assert!(matches!(unknown, Err(BrokerError::Invalid { .. })), "{unknown:?}");
     node.kill().await;
     let node = Node::start(dir.path()).await;
     assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), Some(3));
-    assert_eq!(bodies(&node.receive(poll(2_000)).await), ["3", "4"]);
+    assert_eq!(bodies(&node.receive(poll(NEVER_MS)).await), ["3", "4"]);
     assert_eq!(node.consumer.committed(SUBSCRIPTION, 0).expect("known"), Some(3), "not acknowledged yet");
     node.stop().await;
 }

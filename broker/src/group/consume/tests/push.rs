@@ -8,15 +8,32 @@ use crate::group::{BrokerGroup, OpenState};
 use crate::service::clients::tests::context;
 use crate::service::clients::{Client, Clients};
 
-/// Returns settings that renew within two seconds instead of a minute.
-fn fast() -> ConsumeSection {
+const STEP_MS: u64 = 600_000;
+
+/// Returns settings under which a renewal becomes due only when the test advances the clock.
+fn long_leases() -> ConsumeSection {
     ConsumeSection {
-        renewed_invisible_ms: 1_500,
-        renew_step_ms: 1_500,
-        renew_ahead_ms: 700,
-        client_silence_ms: 1_500,
-        renew_ms_max: 60_000,
+        renewed_invisible_ms: STEP_MS,
+        renew_step_ms: STEP_MS,
+        renew_ahead_ms: STEP_MS / 2,
+        client_silence_ms: NEVER_MS,
+        renew_ms_max: 100 * STEP_MS,
         ..ConsumeSection::default()
+    }
+}
+
+/// Advances the clock by two thirds of a step `count` times, and waits each time until the confirmed deliveries
+/// are renewed.
+async fn pass_renewals(node: &Node, count: usize, heartbeat: impl Fn()) {
+    let shared = node.view.shared();
+    for _ in 0..count {
+        node.skip(STEP_MS * 2 / 3);
+        wait_until("the confirmed deliveries are renewed", || {
+            heartbeat();
+            let window = (node.raft.lease_now(), STEP_MS / 2);
+            shared.deliveries.lock().renewal_candidates(window, 1, |entry| entry.received).is_empty()
+        })
+        .await;
     }
 }
 
@@ -44,7 +61,7 @@ pub(super) fn start_maintenance(node: &mut Node, settings: ConsumeSection) -> Ma
 }
 
 fn renewed() -> Receive {
-    Receive { auto_renew: true, invisible: None, client_id: "push".to_owned(), ..poll(2_000) }
+    Receive { auto_renew: true, invisible: None, client_id: "push".to_owned(), ..poll(NEVER_MS) }
 }
 
 /// Confirms that these deliveries reached their client.
@@ -53,7 +70,7 @@ pub(super) async fn confirm(node: &Node, delivered: &[Delivered]) {
         .iter()
         .map(|one| mq_protocol::token::ReceiptHandle::decode(handle(one)).expect("valid handle"))
         .collect();
-    node.consumer.confirm(&handles, after_ms(5_000)).await.expect("confirmed");
+    node.consumer.confirm(&handles, deadline()).await.expect("confirmed");
 }
 
 pub(super) async fn set_group(node: &Node, change: impl FnOnce(&mut SubscriptionGroupCommand)) {
@@ -71,7 +88,8 @@ pub(super) async fn set_group(node: &Node, change: impl FnOnce(&mut Subscription
 async fn deliveries_are_renewed_only_while_the_client_sends_heartbeats() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 1).await;
-    let maintenance = start_maintenance(&mut node, fast());
+    let client_silence_ms = 500;
+    let maintenance = start_maintenance(&mut node, ConsumeSection { client_silence_ms, ..long_leases() });
     node.send([(0, "", "m".to_owned())]).await;
     let connected = Arc::default();
     let heartbeat = || {
@@ -86,17 +104,16 @@ async fn deliveries_are_renewed_only_while_the_client_sends_heartbeats() {
     let first = node.receive(renewed()).await;
     assert_eq!(bodies(&first), ["m"]);
     confirm(&node, &first).await;
-    // Three times the initial invisible duration.
-    for _ in 0..9 {
-        heartbeat();
-        let other = node.receive(Receive { client_id: "other".to_owned(), ..poll(500) }).await;
-        assert!(other.is_empty(), "still held by the first client");
-    }
-    let gone = Instant::now();
-    let second = node.receive(Receive { client_id: "other".to_owned(), ..poll(8_000) }).await;
+    // Outlasts three invisible durations and the time for which a new leader takes all clients to be alive.
+    pass_renewals(&node, 5, heartbeat).await;
+    assert!(node.receive(poll(100)).await.is_empty(), "still held by the first client");
+    tokio::time::sleep(Duration::from_millis(client_silence_ms)).await;
+    node.skip(STEP_MS * 2 / 3);
+    // Maintenance runs during this poll and must not renew.
+    assert!(node.receive(poll(500)).await.is_empty(), "the last step has not ended");
+    node.skip(STEP_MS / 3);
+    let second = node.receive(poll(NEVER_MS)).await;
     assert_eq!((bodies(&second), system(&second[0]).delivery_attempt()), (vec!["m".to_owned()], 2));
-    let after = gone.elapsed();
-    assert!(after < Duration::from_millis(3_600), "expected the client timeout plus one step: {after:?}");
     let late = node.ack(&[handle(&first[0])]).await;
     assert!(matches!(late[0], Err(BrokerError::InvalidHandle { .. })), "{late:?}");
     maintenance.stopping.cancel();
@@ -108,11 +125,11 @@ async fn deliveries_are_renewed_only_while_the_client_sends_heartbeats() {
 async fn a_renewed_delivery_is_acked_by_its_first_handle() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 1).await;
-    let maintenance = start_maintenance(&mut node, ConsumeSection { client_silence_ms: 60_000, ..fast() });
+    let maintenance = start_maintenance(&mut node, long_leases());
     node.send([(0, "", "m".to_owned())]).await;
     let first = node.receive(renewed()).await;
     confirm(&node, &first).await;
-    tokio::time::sleep(Duration::from_millis(3_500)).await;
+    pass_renewals(&node, 4, || ()).await;
     assert!(node.ack(&[handle(&first[0])]).await[0].is_ok());
     assert!(node.receive(poll(400)).await.is_empty());
     maintenance.stopping.cancel();
@@ -125,8 +142,7 @@ async fn a_renewed_delivery_is_acked_by_its_first_handle() {
 async fn only_confirmed_deliveries_are_renewed_even_after_a_crash() {
     let dir = tempfile::tempdir().expect("temp dir");
     let mut node = Node::with_topic(dir.path(), 1).await;
-    let long_timeout = || ConsumeSection { client_silence_ms: 60_000, ..fast() };
-    let maintenance = start_maintenance(&mut node, long_timeout());
+    let maintenance = start_maintenance(&mut node, long_leases());
     node.send([(0, "", "confirmed".to_owned())]).await;
     let first = node.receive(renewed()).await;
     confirm(&node, &first).await;
@@ -136,7 +152,8 @@ async fn only_confirmed_deliveries_are_renewed_even_after_a_crash() {
     assert_eq!(node.raft.status().last, before);
     node.send([(0, "", "lost in transit".to_owned())]).await;
     assert_eq!(bodies(&node.receive(renewed()).await), ["lost in transit"]);
-    let again = node.receive(poll(5_000)).await;
+    pass_renewals(&node, 2, || ()).await;
+    let again = node.receive(poll(NEVER_MS)).await;
     assert_eq!(
         (bodies(&again), system(&again[0]).delivery_attempt()),
         (vec!["lost in transit".to_owned()], 2)
@@ -147,10 +164,12 @@ async fn only_confirmed_deliveries_are_renewed_even_after_a_crash() {
     maintenance.stopping.cancel();
     node.kill().await;
     let mut node = Node::start(dir.path()).await;
-    let maintenance = start_maintenance(&mut node, long_timeout());
-    let again = node.receive(poll(5_000)).await;
+    let maintenance = start_maintenance(&mut node, long_leases());
+    pass_renewals(&node, 2, || ()).await;
+    let again = node.receive(poll(NEVER_MS)).await;
     assert_eq!(bodies(&again), ["lost with the leader"]);
-    assert!(node.receive(poll(4_000)).await.is_empty(), "the confirmed delivery is still held");
+    pass_renewals(&node, 2, || ()).await;
+    assert!(node.receive(poll(100)).await.is_empty(), "the confirmed delivery is still held");
     assert!(node.ack(&[handle(&first[0])]).await[0].is_ok());
     maintenance.stopping.cancel();
     node.stop().await;
@@ -161,28 +180,26 @@ async fn only_confirmed_deliveries_are_renewed_even_after_a_crash() {
 async fn push_consumer_nack_uses_the_group_backoff() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
-    set_group(&node, |group| group.retry_pauses_ms = vec![1_000, 2_000]).await;
+    set_group(&node, |group| group.retry_pauses_ms = vec![600_000, 1_200_000]).await;
     node.send([(0, "", "m".to_owned())]).await;
     let mut delivered = node.receive(renewed()).await;
-    for (attempt, backoff) in [(2, 1_000), (3, 2_000)] {
+    for (attempt, backoff) in [(2, 600_000), (3, 1_200_000)] {
         let handle = handle(&delivered[0]).to_owned();
-        let change =
-            node.consumer.change_invisible(SUBSCRIPTION, &handle, Duration::ZERO, None, after_ms(5_000));
+        let change = node.consumer.change_invisible(SUBSCRIPTION, &handle, Duration::ZERO, None, deadline());
         change.await.expect("changed");
-        let at = Instant::now();
-        delivered = node
-            .receive(Receive { poll_until: after_ms(6_000), deadline: after_ms(9_000), ..renewed() })
-            .await;
-        let after = at.elapsed().as_millis();
+        node.skip(backoff - 60_000);
+        assert!(node.receive(poll(100)).await.is_empty(), "attempt {attempt} came before its backoff");
+        node.skip(60_000);
+        delivered = node.receive(renewed()).await;
         assert_eq!(system(&delivered[0]).delivery_attempt(), attempt);
-        assert!((backoff - 100..backoff + 1_000).contains(&after), "attempt {attempt} after {after} ms");
     }
     let simple = handle(&delivered[0]).to_owned();
     node.consumer
-        .change_invisible(SUBSCRIPTION, &simple, Duration::from_secs(4), None, after_ms(5_000))
+        .change_invisible(SUBSCRIPTION, &simple, NEVER, None, deadline())
         .await
         .expect("a delay above the backoff is accepted");
-    assert!(node.receive(poll(2_500)).await.is_empty());
+    node.skip(NEVER_MS - 60_000);
+    assert!(node.receive(poll(100)).await.is_empty());
     node.stop().await;
 }
 
@@ -210,7 +227,7 @@ async fn group_starts_at_the_oldest_message_or_at_its_creation() {
     };
     node.propose(vec![EncodedItem::new(command::TOPIC, 0, 1, &[&topic.encode_to_vec()])]).await;
     node.send([(3, "", "in a later queue".to_owned())]).await;
-    let get = |group: &'static str| Receive { group: group.to_owned(), ..poll(700) };
+    let get = |group: &'static str| Receive { group: group.to_owned(), ..poll(200) };
     let mut all = BTreeSet::new();
     let mut new = BTreeSet::new();
     for _ in 0..3 {

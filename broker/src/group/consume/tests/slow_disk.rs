@@ -4,7 +4,9 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::{Node, SUBSCRIPTION, bodies, handle, poll};
+use mq_timing::{DEADLINE, speed_bound};
+
+use super::{NEVER_MS, Node, SUBSCRIPTION, bodies, handle, poll};
 
 /// Simulates a selection blocked on disk: holds the reservation lock until the returned sender is used.
 fn block_selection(node: &Node) -> (mpsc::Sender<()>, JoinHandle<()>) {
@@ -14,7 +16,7 @@ fn block_selection(node: &Node) -> (mpsc::Sender<()>, JoinHandle<()>) {
     let thread = std::thread::spawn(move || {
         let _locked = shared.reservations.lock();
         locked_tx.send(()).expect("the test is waiting");
-        unblock_rx.recv_timeout(Duration::from_secs(20)).expect("the test unblocks the thread");
+        unblock_rx.recv_timeout(DEADLINE).expect("the test unblocks the thread");
     });
     locked_rx.recv().expect("the thread holds the lock");
     (unblock_tx, thread)
@@ -25,7 +27,7 @@ async fn blocked_selection_does_not_block_the_runtime() {
     let dir = tempfile::tempdir().expect("temp dir");
     let node = Node::with_topic(dir.path(), 1).await;
     node.send([(0, "a", "1".to_owned()), (0, "a", "2".to_owned())]).await;
-    let mut one = poll(1_000);
+    let mut one = poll(NEVER_MS);
     one.batch = 1;
     let first = node.receive(one.clone()).await;
     assert_eq!(bodies(&first), ["1"]);
@@ -42,7 +44,7 @@ async fn blocked_selection_does_not_block_the_runtime() {
         elapsed
     };
     let (second, elapsed) = tokio::join!(node.receive(one), meanwhile);
-    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+    assert!(elapsed < speed_bound(Duration::from_secs(5)), "{elapsed:?}");
     assert_eq!(bodies(&second), ["2"]);
     slow.join().expect("the thread does not panic");
     node.stop().await;
@@ -58,13 +60,13 @@ fn receives_waiting_for_disk_share_one_blocking_thread() {
         let node = Node::with_topic(dir.path(), 1).await;
         node.send((0..8).map(|number| (0, "a", number.to_string()))).await;
         let (unblock, slow) = block_selection(&node);
-        let mut one = poll(1_000);
+        let mut one = poll(NEVER_MS);
         one.batch = 1;
         let receives = futures::future::join_all((0..8).map(|_| node.receive(one.clone())));
         let meanwhile = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
             let free = tokio::task::spawn_blocking(|| ());
-            let free = tokio::time::timeout(Duration::from_secs(5), free).await;
+            let free = tokio::time::timeout(DEADLINE / 2, free).await;
             unblock.send(()).expect("the thread is waiting");
             assert!(free.is_ok(), "the blocking pool is exhausted");
         };
