@@ -6,18 +6,20 @@ use std::time::Duration;
 
 use mq_remoting::server::{self, Budget, Link};
 use mq_remoting::{Frame, Serialization, codec};
+use mq_timing::{DEADLINE, NEVER};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 const SHORT: Duration = Duration::from_millis(200);
-const NEVER: Duration = Duration::from_secs(3_600);
 
 struct Peer {
     stream: DuplexStream,
     link: Link,
     stop: CancellationToken,
+    /// Lets the requests with the flag `held` proceed.
+    release: CancellationToken,
     /// The number of requests that the handler has completed.
     completed: Arc<AtomicUsize>,
     server: JoinSet<()>,
@@ -27,16 +29,22 @@ struct Peer {
 fn connect(budget: &Arc<Budget>) -> Peer {
     let (stream, served) = tokio::io::duplex(64 << 10);
     let (link, stop, completed) = (Link::new(Arc::clone(budget)), CancellationToken::new(), Arc::default());
+    let release = CancellationToken::new();
     let mut peer = Peer {
         stream,
         link: link.clone(),
         stop: stop.clone(),
+        release: release.clone(),
         completed: Arc::clone(&completed),
         server: JoinSet::new(),
     };
     peer.server.spawn(async move {
         let completed: &AtomicUsize = &completed;
+        let release = &release;
         let handler = |request: Frame| async move {
+            if request.flag("held") {
+                release.cancelled().await;
+            }
             sleep(Duration::from_millis(request.number("ms").unwrap_or(0))).await;
             completed.fetch_add(1, Ordering::Relaxed);
             Some(Frame::ok().with_body(vec![0; request.number("bytes").unwrap_or(0)]))
@@ -62,7 +70,7 @@ impl Peer {
     }
 
     async fn ended(&mut self) {
-        let ended = timeout(Duration::from_secs(20), self.server.join_next()).await;
+        let ended = timeout(DEADLINE, self.server.join_next()).await;
         ended.expect("the server ends the connection").expect("a task").expect("no panic");
     }
 }
@@ -74,15 +82,15 @@ fn request() -> Frame {
 #[tokio::test]
 async fn responses_overtake_each_other_and_keep_their_serialization() {
     let mut peer = connect(&Budget::new(0));
-    peer.send(1, request().with("ms", 1_000)).await;
+    peer.send(1, request().with("held", true)).await;
     peer.send(2, request().into_one_way()).await;
     peer.send(3, Frame { serialization: Serialization::Binary, ..request() }).await;
-    peer.send(4, request().with("ms", 1_500).with("bytes", codec::FRAME_MAX)).await;
-    for expected in [(3, Serialization::Binary, 0), (1, Serialization::Json, 0), (4, Serialization::Json, 1)]
-    {
-        let response = peer.receive().await.expect("a response");
-        assert_eq!((response.opaque, response.serialization, response.code), expected);
-    }
+    let header = |response: Frame| (response.opaque, response.serialization, response.code);
+    assert_eq!(peer.receive().await.map(header), Some((3, Serialization::Binary, 0)));
+    peer.release.cancel();
+    assert_eq!(peer.receive().await.map(header), Some((1, Serialization::Json, 0)));
+    peer.send(4, request().with("bytes", codec::FRAME_MAX)).await;
+    assert_eq!(peer.receive().await.map(header), Some((4, Serialization::Json, 1)));
 }
 
 #[tokio::test]
@@ -98,10 +106,11 @@ async fn one_way_request_completes_after_the_client_has_gone() {
 #[tokio::test]
 async fn stop_lets_requests_in_progress_respond() {
     let mut peer = connect(&Budget::new(0));
-    peer.send(1, request().with("ms", 500)).await;
+    peer.send(1, request().with("held", true).with("ms", 200)).await;
     peer.send(2, request()).await;
     assert_eq!(peer.receive().await.map(|response| response.opaque), Some(2));
     peer.stop.cancel();
+    peer.release.cancel();
     assert_eq!(peer.receive().await.map(|response| response.opaque), Some(1));
     assert_eq!(peer.receive().await, None);
 }
@@ -164,7 +173,7 @@ async fn reading_pauses_behind_unread_responses() {
 #[tokio::test]
 async fn server_request_gets_the_client_response_or_times_out() {
     let mut peer = connect(&Budget::new(0));
-    let (link, limit) = (peer.link.clone(), Duration::from_secs(20));
+    let (link, limit) = (peer.link.clone(), DEADLINE);
     let respond = async {
         let opaque = peer.receive().await.expect("a request").opaque;
         peer.send(opaque, Frame::ok().with("from", "client")).await;

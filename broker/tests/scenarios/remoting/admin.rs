@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::support::{bodies, connect, ok, send};
 use crate::support::{
-    self, OK, admin, cluster, code, free_ports, join, leader, message, receive, resource, started, stop,
-    test_permit, wait_until,
+    self, OK, admin, cluster, code, free_ports, join, message, receive, resource, started, stop, test_permit,
+    wait_for_leader, wait_until,
 };
 
 fn put_topic(name: &str, read: i64, write: i64, attributes: &str) -> Frame {
@@ -50,7 +50,7 @@ async fn group(client: &mut Client, name: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_serves_changes_progress_and_rates() {
     let (_env, configs, brokers) = started(3).await;
-    let follower = &configs[(leader(&brokers).expect("a leader") + 1) % 3];
+    let follower = &configs[(wait_for_leader(&brokers).await + 1) % 3];
     let (client, grpc) = (&mut connect(follower).await, support::Client::for_node(follower));
     ok(client, put_topic("t", 1, 1, "")).await;
     assert_eq!(topic(client, "t").await["attributes"], json!({ "message.type": "NORMAL" }));

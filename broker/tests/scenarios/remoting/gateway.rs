@@ -13,6 +13,7 @@ use mq_remoting::{Client, Frame, request, response};
 use mq_runtime::shutdown::Shutdown;
 use mq_store::fs::{File, HeldLock, OpenMode};
 use mq_store::{FileSystem, OsFileSystem};
+use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 use parking_lot::{Condvar, Mutex};
 use serde_json::{Value, json};
 
@@ -20,7 +21,7 @@ use super::routes::{code_over_tls, route_query};
 use super::support::{bodies, connect, ok, pull, send};
 use crate::support::{
     OK, admin, cluster, deps, free_ports, leader, make_leader, put_topic, start, stop, stored, test_permit,
-    wait_until,
+    wait_for_leader, wait_until,
 };
 
 /// One name server and a broker group with the topic `orders`, led by the first broker.
@@ -47,7 +48,10 @@ impl Cluster {
         config.name.members = vec![mq_namesrv::MemberSection { node: "n1".into(), raft, api: api.clone() }];
         let name_server = NameServer::start(&config, deps(), Shutdown::new()).await.expect("starts");
         let mut configs = cluster(dir.path(), count);
-        configs.iter_mut().for_each(|config| config.name.members = vec![api.clone()]);
+        for config in &mut configs {
+            config.name.members = vec![api.clone()];
+            config.remoting.stop_grace_ms = 600_000;
+        }
         let brokers = start(&configs).await;
         make_leader(&configs, &brokers, 0).await;
         put_topic(&configs[0], "orders", MessageType::Normal).await;
@@ -136,6 +140,10 @@ async fn gateway_keeps_connections_through_a_leader_kill_without_name_servers() 
 
     name_server.kill().await;
     brokers.remove(0).kill().await;
+    // On a slow machine, the election can outlast the fixed deadline of a send.
+    if !speed_bounds() {
+        wait_for_leader(&brokers).await;
+    }
     ok(&mut producer, send("orders", 0, "after", &[])).await;
     let mut pulled = consumer.response(waiting).await.expect("a response");
     if pulled.code == response::PULL_NOT_FOUND {
@@ -173,8 +181,7 @@ async fn stopping_leader_forwards_and_never_leads_again() {
     ok(&mut client, send("orders", 0, "before", &[])).await;
     let leaving = cluster.brokers.remove(0);
     let meanwhile = async {
-        wait_until("another member leads", async || leader(&cluster.brokers).is_some()).await;
-        let next = leader(&cluster.brokers).expect("a leader");
+        let next = wait_for_leader(&cluster.brokers).await;
         cluster.await_route(&[next + 1, 2 - next]).await;
         assert!(!leaving.readiness()().ready);
         ok(&mut client, send("orders", 0, "forwarded", &[])).await;
@@ -191,7 +198,9 @@ async fn stopping_leader_forwards_and_never_leads_again() {
         () = meanwhile => {}
     }
     drop(client);
-    tokio::time::timeout(Duration::from_secs(10), preparing).await.expect("no client is left to wait for");
+    tokio::time::timeout(speed_bound(Duration::from_secs(10)), preparing)
+        .await
+        .expect("no client is left to wait for");
     leaving.stop().await;
     cluster.stop().await;
 }
@@ -224,11 +233,7 @@ macro_rules! delegate {
 impl FileSystem for SlowRecovery {
     fn open(&self, path: &Path, mode: OpenMode) -> mq_store::Result<Arc<dyn File>> {
         if path.starts_with(&self.dir) {
-            self.changed.wait_while_for(
-                &mut self.released.lock(),
-                |released| !*released,
-                Duration::from_secs(60),
-            );
+            self.changed.wait_while_for(&mut self.released.lock(), |released| !*released, DEADLINE);
         }
         OsFileSystem.open(path, mode)
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::members::{Cluster, body, unregister};
 use super::support::{ok, pull, send};
-use crate::support::{make_leader, put_group, stop};
+use crate::support::{default_waits, make_leader, put_group, stop};
 
 fn queue(id: i64) -> Value {
     json!({ "topic": "t", "brokerName": "broker-a", "queueId": id })
@@ -113,7 +113,7 @@ async fn an_unlock_that_was_delayed_does_not_free_a_later_lock() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_lock_is_granted_or_renewed_without_a_quorum() {
-    let mut cluster = Cluster::new(3).await;
+    let mut cluster = Cluster::configured(3, default_waits).await;
     let mut a = cluster.connect(0).await;
     assert_eq!(lock(&mut a, "a", &[0]).await, [0]);
     stop(cluster.brokers.split_off(1)).await;

@@ -13,12 +13,13 @@ use mq_protocol::v2::{ClientType, MessageType};
 use mq_remoting::{Client, Frame, request, response};
 use mq_runtime::clock::{Clock, SystemClock};
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::DEADLINE;
 use serde_json::{Value, json};
 
 use super::support::{connect, ok, send};
 use crate::support::{
-    OK, admin, cluster, deps, digests, leader, make_leader, put_group, put_topic, stop, test_permit,
-    wait_until,
+    OK, admin, cluster, default_waits, deps, digests, leader, make_leader, put_group, put_topic, stop,
+    test_permit, wait_until,
 };
 
 /// The system clock with jumps forward.
@@ -51,7 +52,7 @@ impl Cluster {
         Self::configured(nodes, |_| {}).await
     }
 
-    async fn configured(nodes: usize, edit: impl Fn(&mut Config)) -> Self {
+    pub async fn configured(nodes: usize, edit: impl Fn(&mut Config)) -> Self {
         let env = (tempfile::tempdir().expect("a directory"), test_permit().await);
         let mut configs = cluster(env.0.path(), nodes);
         for config in &mut configs {
@@ -311,7 +312,7 @@ async fn silence_removes_a_member_and_counts_anew_in_each_term() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_consumer_list_gets_no_response_without_a_quorum() {
-    let mut cluster = Cluster::new(3).await;
+    let mut cluster = Cluster::configured(3, default_waits).await;
     let mut a = cluster.join(0, "a").await;
     stop(cluster.brokers.split_off(1)).await;
     // The broker gives up after 2.7 s. The first request finds a leader that does not know its state yet.
@@ -319,7 +320,7 @@ async fn the_consumer_list_gets_no_response_without_a_quorum() {
     for _ in 0..2 {
         assert_eq!(a.call(list("g")).await.map_err(|error| error.kind()), Err(ErrorKind::TimedOut));
     }
-    a.timeout = Duration::from_secs(30);
+    a.timeout = DEADLINE;
     cluster.start_stopped().await;
     assert_eq!(body(&ok(&mut a, list("g")).await), json!({ "consumerIdList": ["a"] }));
     stop(cluster.brokers).await;
@@ -327,13 +328,13 @@ async fn the_consumer_list_gets_no_response_without_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_leaves_even_if_its_unregistration_fails() {
-    let mut cluster = Cluster::new(3).await;
+    let mut cluster = Cluster::configured(3, default_waits).await;
     let mut a = cluster.join(0, "a").await;
     stop(cluster.brokers.split_off(1)).await;
     // After this the leader knows that it has no quorum, and proposes nothing.
     a.timeout = Duration::from_secs(4);
     a.call(list("g")).await.expect_err("no response");
-    a.timeout = Duration::from_secs(30);
+    a.timeout = DEADLINE;
     assert_ne!(a.call(unregister("a")).await.expect("a response").code, response::SUCCESS);
     cluster.start_stopped().await;
     cluster.wait_for_members(&[]).await;

@@ -10,10 +10,11 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::v2;
 use mq_remoting::{Client, Frame, request, response};
+use mq_timing::speed_bounds;
 
-use super::pulling::{code, heartbeat, outcome, produce, put_topic, started, update_group};
-use super::support::{bodies, connect, ok, pull, records, send};
-use crate::support::{self, OK, admin, leader, receive, stop, wait_until};
+use super::pulling::{code, heartbeat, outcome, produce, put_topic, started, started_with, update_group};
+use super::support::{bodies, connect, elected_in_time, ok, pull, records, send};
+use crate::support::{self, OK, admin, leader, receive, stop, wait_for_leader, wait_until};
 
 /// Builds a request about queue 0 of `t`.
 fn about_queue(code: i32) -> Frame {
@@ -219,7 +220,7 @@ async fn queue_offsets_are_found_by_position_and_time() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reset_holds_against_a_running_consumer_and_a_failover() {
     let (_env, configs, mut brokers) = started(3).await;
-    let old = leader(&brokers).expect("a leader");
+    let old = wait_for_leader(&brokers).await;
     let follower = &configs[(old + 1) % 3];
     let (client, tool) = (&mut connect(follower).await, &mut connect(follower).await);
     produce(client, &["a", "b", "c"]).await;
@@ -327,11 +328,15 @@ async fn group_moves_from_pop_to_pull_but_never_uses_both() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_way_commit_during_an_election_is_stored() {
     let (_env, configs, mut brokers) = started(3).await;
-    let old = leader(&brokers).expect("a leader");
+    let old = wait_for_leader(&brokers).await;
     let client = &mut connect(&configs[(old + 1) % 3]).await;
     produce(client, &["a", "b"]).await;
     brokers.remove(old).kill().await;
+    let sent = Instant::now();
     client.send(commit(2).into_one_way()).await.expect("sends");
+    if !elected_in_time(&brokers, sent).await {
+        client.send(commit(2).into_one_way()).await.expect("sends");
+    }
     wait_until("the new leader has the offset", async || {
         brokers.iter().any(|broker| applied(broker) == Some(2))
     })
@@ -341,20 +346,21 @@ async fn one_way_commit_during_an_election_is_stored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_for_many_queues_complete_after_the_client_has_gone() {
-    const QUEUES: u32 = 500;
-    let (_env, configs, brokers) = started(3).await;
-    let topic = PutTopicRequest { name: "wide".into(), queues: Some(QUEUES), ..Default::default() };
+    // The broker drops one-way commits that it has not stored within 2 s.
+    let queues: u32 = if speed_bounds() { 500 } else { 65 };
+    let (_env, configs, brokers) = started_with(3, support::stable_leader).await;
+    let topic = PutTopicRequest { name: "wide".into(), queues: Some(queues), ..Default::default() };
     assert_eq!(admin(&configs[0]).put_topic(topic).await.expect("a response").into_inner().code, OK);
     let about = |request: Frame, queue| request.with("topic", "wide").with("queueId", queue);
-    let follower = &configs[(leader(&brokers).expect("a leader") + 1) % 3];
+    let follower = &configs[(wait_for_leader(&brokers).await + 1) % 3];
     let mut leaving = connect(follower).await;
     ok(&mut leaving, about(commit(0), 0)).await;
-    for queue in 0..QUEUES {
+    for queue in 0..queues {
         leaving.send(about(commit(0), queue).into_one_way()).await.expect("sends");
     }
     drop(leaving);
     let client = &mut connect(follower).await;
-    for queue in 0..QUEUES {
+    for queue in 0..queues {
         let stored = about(query("g"), queue).with("setZeroIfNotFound", false);
         wait_until("the offset is stored", async || code(client, stored.clone()).await == response::SUCCESS)
             .await;
@@ -403,8 +409,8 @@ async fn assert_no_misleading_response(client: &mut Client) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deposed_leader_never_misleads_a_consumer() {
-    let (_env, configs, brokers) = started(3).await;
-    let old = leader(&brokers).expect("a leader");
+    let (_env, configs, brokers) = started_with(3, support::default_waits).await;
+    let old = wait_for_leader(&brokers).await;
     let stale = &mut connect(&configs[old]).await;
     produce(stale, &["a"]).await;
     let others = [(old + 1) % 3, (old + 2) % 3];
@@ -423,8 +429,8 @@ async fn deposed_leader_never_misleads_a_consumer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_without_a_quorum_never_misleads_a_consumer() {
-    let (_env, configs, mut brokers) = started(3).await;
-    let survivor = (leader(&brokers).expect("a leader") + 1) % 3;
+    let (_env, configs, mut brokers) = started_with(3, support::default_waits).await;
+    let survivor = (wait_for_leader(&brokers).await + 1) % 3;
     let client = &mut connect(&configs[survivor]).await;
     produce(client, &["a"]).await;
     let survivor = brokers.remove(survivor);

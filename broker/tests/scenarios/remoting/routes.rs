@@ -18,8 +18,8 @@ use tokio::net::TcpStream;
 
 use super::support::{connect, ok, send};
 use crate::support::{
-    self, OK, admin, deps, dev_config, free_ports, leader, message, put_topic, start, started, stop,
-    test_permit, two_groups, wait_until,
+    self, OK, admin, deps, dev_config, free_ports, message, put_topic, start, started, stop, test_permit,
+    two_groups, wait_for_leader, wait_until,
 };
 
 pub fn route_query(topic: &str) -> Frame {
@@ -100,7 +100,7 @@ async fn broker_without_name_servers_answers_their_queries() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_without_a_quorum_keeps_routes_and_denies_no_topic() {
     let (_env, configs, mut brokers) = started(3).await;
-    let follower = (leader(&brokers).expect("a leader") + 1) % 3;
+    let follower = (wait_for_leader(&brokers).await + 1) % 3;
     put_topic(&configs[follower], "orders", MessageType::Normal).await;
     let client = &mut connect(&configs[follower]).await;
     let route = body(client, route_query("orders")).await;

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::v2::MessageType;
 use mq_remoting::{Client, Frame, batch, request, response};
+use mq_timing::speed_bounds;
 
 use super::support::{bodies, connect, encode_properties, ok, property, pull, records, send};
 use crate::support::{
-    dev_config, leader, make_leader, put_group, put_topic, start, started, stop, stored, test_permit,
-    wait_until,
+    default_waits, dev_config, leader, make_leader, put_group, put_topic, start, started, started_with, stop,
+    stored, test_permit, wait_until,
 };
 
 /// Returns the bodies of a queue's first `count` messages.
@@ -36,11 +37,13 @@ async fn pipelined_sends_keep_their_order_through_a_follower_and_a_leader_change
     put_group(&configs[0], "g").await;
     make_leader(&configs, &brokers, 0).await;
     let mut client = connect(&configs[1]).await;
+    // Each send has 2.7 s, including the time that it waits behind the others.
+    let (count, burst): (usize, usize) = if speed_bounds() { (600, 10) } else { (120, 2) };
     let sending = async {
         let mut opaques = Vec::new();
-        for number in 0..600 {
+        for number in 0..count {
             opaques.push(client.send(send("t", 2, number.to_string(), &[])).await.expect("open"));
-            if number % 10 == 0 {
+            if number.is_multiple_of(burst) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
@@ -56,8 +59,8 @@ async fn pipelined_sends_keep_their_order_through_a_follower_and_a_leader_change
         );
     }
     assert_eq!(
-        read(&mut client, "t", 2, 600).await,
-        (0..600).map(|number| number.to_string()).collect::<Vec<_>>()
+        read(&mut client, "t", 2, count).await,
+        (0..count).map(|number| number.to_string()).collect::<Vec<_>>()
     );
     stop(brokers).await;
 }
@@ -92,7 +95,7 @@ async fn every_acknowledged_send_of_one_message_has_its_own_copy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn send_without_a_quorum_fails_and_its_retry_is_stored_once() {
-    let (_env, configs, mut brokers) = started(3).await;
+    let (_env, configs, mut brokers) = started_with(3, default_waits).await;
     put_topic(&configs[0], "t", MessageType::Normal).await;
     make_leader(&configs, &brokers, 0).await;
     let mut client = connect(&configs[0]).await;

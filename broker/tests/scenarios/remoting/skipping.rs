@@ -14,7 +14,7 @@ use mq_remoting::{Client, Frame, request, response};
 use super::offsets::{commit, offset, query, reset};
 use super::pulling::{code, heartbeat, outcome, produce, put_topic, started};
 use super::support::{connect, ok, pull, send};
-use crate::support::{self, OK, admin, channel, leader, message, receive, stop, wait_until};
+use crate::support::{self, OK, admin, channel, message, receive, stop, wait_for_leader, wait_until};
 
 const ALL: (&str, &str, u64) = ("TAG", "*", 1);
 
@@ -280,7 +280,7 @@ async fn a_reset_outlasts_the_commits_of_a_lite_pull_consumer_and_names_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_seek_counts_what_it_skips_and_a_failover_counts_nothing() {
     let (_env, configs, brokers) = started(3).await;
-    let follower = (leader(&brokers).expect("a leader") + 1) % 3;
+    let follower = (wait_for_leader(&brokers).await + 1) % 3;
     let (config, client) = (&configs[follower], &mut connect(&configs[follower]).await);
     ok(client, lite_heartbeat("CLUSTERING")).await;
     assert_eq!(code(client, lite_pull(0, 2)).await, response::PULL_NOT_FOUND);

@@ -1,14 +1,29 @@
 //! Builds remoting requests and reads their responses.
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
-use mq_broker::Config;
+use mq_broker::{Broker, Config};
 use mq_protocol::message::properties::{self, PropertiesBuilder};
 use mq_protocol::message::record::{self, Record};
 use mq_remoting::{Client, Frame, request, response};
+use mq_timing::{DEADLINE, speed_bounds};
+
+use crate::support::wait_for_leader;
 
 /// Connects to the remoting port of a node with one broker group.
 pub async fn connect(config: &Config) -> Client {
-    Client::connect(&config.api_listen).await.expect("connects")
+    let mut client = Client::connect(&config.api_listen).await.expect("connects");
+    client.timeout = DEADLINE;
+    client
+}
+
+/// Waits for a leader and returns whether a request that has waited for it from `since` must have reached it.
+///
+/// A broker may give up on such a request after 1.8 s, which only speed bounds require an election to meet.
+pub async fn elected_in_time(brokers: &[Broker], since: Instant) -> bool {
+    wait_for_leader(brokers).await;
+    speed_bounds() || since.elapsed() < Duration::from_millis(1_400)
 }
 
 /// Returns the response to a request, which must succeed.
