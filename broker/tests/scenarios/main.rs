@@ -30,6 +30,7 @@ mod large_messages;
 mod leadership;
 mod long_polling;
 mod lookup;
+mod manual_clock;
 mod message_order;
 mod message_types;
 mod missing_fields;

@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 use mq_protocol::cluster::{DeleteTopicRequest, GetStatusRequest};
 use mq_protocol::v2;
 use mq_protocol::v2::MessageType as T;
+use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 
+use crate::manual_clock;
+use crate::receiving::{LONG_POLL_MS, receive_status, wake_bound};
 use crate::support::{
-    Client, OK, admin, cluster, code, digests, join, leader, make_leader, message, put_group, put_topic,
-    receive, resource, start, stored, wait_until,
+    Client, OK, admin, cluster, code, default_waits, digests, join, leader, make_leader, message, put_group,
+    put_topic, receive, resource, start, started_with, stored, wait_for_leader, wait_until,
 };
 
 const TYPES: [(&str, T); 5] = [
@@ -84,7 +87,7 @@ async fn duplicate_send_of_any_type_returns_the_original_receipt() {
         }
     };
     check_duplicates("immediately").await;
-    let next = (leader(&brokers).expect("a leader") + 1) % 3;
+    let next = (wait_for_leader(&brokers).await + 1) % 3;
     make_leader(&configs, &brokers, next).await;
     check_duplicates("after a leader change").await;
     for broker in brokers.drain(..) {
@@ -111,7 +114,10 @@ async fn duplicate_send_of_any_type_returns_the_original_receipt() {
 /// a member that missed the deletion becomes the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_messages_of_a_deleted_topic_do_not_reappear() {
-    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(dir.path(), 3);
+    let (clock, mut brokers) = manual_clock::start(&configs).await;
     let client = Client::for_node(&configs[0]);
     put_group(&configs[0], "g").await;
     let mut old = Vec::new();
@@ -124,7 +130,7 @@ async fn pending_messages_of_a_deleted_topic_do_not_reappear() {
         let (status, held) = client.receive(receive("g", topic, 1_000)).await;
         assert_eq!((status, held.len()), (OK, 1), "in flight");
     }
-    let down = (leader(&brokers).expect("a leader") + 1) % 3;
+    let down = (wait_for_leader(&brokers).await + 1) % 3;
     let up = &configs[(down + 1) % 3];
     brokers.remove(down).stop().await;
     wait_until("the remaining two have a leader", async || leader(&brokers).is_some()).await;
@@ -134,7 +140,7 @@ async fn pending_messages_of_a_deleted_topic_do_not_reappear() {
         assert_eq!(deleted.code, OK, "{}", deleted.message);
         put_topic(up, topic, kind).await;
     }
-    brokers.insert(down, join(&configs[down..=down]).await.remove(0));
+    brokers.insert(down, manual_clock::join(&configs[down..=down], &clock).await.remove(0));
     make_leader(&configs, &brokers, down).await;
     let client = Client::for_node(&configs[down]);
     assert_ne!(
@@ -143,10 +149,11 @@ async fn pending_messages_of_a_deleted_topic_do_not_reappear() {
         "belongs to the old incarnation"
     );
     assert_ne!(recall(&client, &old[2].0).await, OK, "belongs to the old incarnation");
-    let fresh = client.send(typed_message("delay", T::Delay, 1)).await;
+    let fresh = client.send(typed_message("delay", T::Delay, 5)).await;
     assert_eq!(code(&fresh.status), OK);
     // Outlast the old message's delay and the invisible duration of the old deliveries.
-    tokio::time::sleep(Duration::from_secs(10)).await;
+    clock.advance(2 * 3_600_000);
+    wait_until("the new message is due", async || stored(&configs[down], "delay").await > 0).await;
     for (topic, kind) in TYPES {
         let expected = u64::from(kind == T::Delay);
         assert_eq!(
@@ -167,9 +174,10 @@ async fn pending_messages_of_a_deleted_topic_do_not_reappear() {
 /// deadline.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_without_a_quorum_acknowledges_nothing() {
-    let (_env, configs, mut brokers) = crate::support::started(3).await;
-    let leader_index = leader(&brokers).expect("a leader");
-    let client = Client::for_node(&configs[leader_index]);
+    let (_env, configs, mut brokers) = started_with(3, default_waits).await;
+    let leader_index = wait_for_leader(&brokers).await;
+    let client =
+        Client { timeout: speed_bound(Duration::from_secs(3)), ..Client::for_node(&configs[leader_index]) };
     put_group(&configs[leader_index], "g").await;
     let mut pending = Vec::new();
     for (topic, kind) in TYPES {
@@ -186,7 +194,11 @@ async fn leader_without_a_quorum_acknowledges_nothing() {
     let assert_fails_in_time = async |case: &str, request: futures::future::BoxFuture<'_, i32>| {
         let start_time = Instant::now();
         let code = request.await;
-        assert!(start_time.elapsed() < Duration::from_secs(3), "{case} took {:?}", start_time.elapsed());
+        assert!(
+            start_time.elapsed() < speed_bound(Duration::from_secs(3)),
+            "{case} took {:?}",
+            start_time.elapsed()
+        );
         // A retryable error, an unknown outcome or an empty receive.
         assert!([50_002, 50_400, 40_401].contains(&code), "{case}: {code}");
     };
@@ -196,7 +208,10 @@ async fn leader_without_a_quorum_acknowledges_nothing() {
     }
     let held_handle = crate::support::handle(&held[0]);
     let (recall_handle, id) = (&pending[2].recall_handle, &pending[3].transaction_id);
-    assert_fails_in_time("receive", Box::pin(async { client.receive(one).await.0 })).await;
+    let received = async {
+        if speed_bounds() { client.receive(one).await.0 } else { receive_status(&client, one).await }
+    };
+    assert_fails_in_time("receive", Box::pin(received)).await;
     assert_fails_in_time("ack", Box::pin(async { code(&client.ack("g", &held[0]).await.status) })).await;
     let change = async { code(&client.change("g", &held[0], &held_handle, 20).await.status) };
     assert_fails_in_time("change", Box::pin(change)).await;
@@ -220,16 +235,17 @@ async fn long_poll_wakes_when_a_message_becomes_visible() {
         put_topic(&config, topic, kind).await;
     }
     put_group(&config, "g").await;
-    let client = Client { timeout: Duration::from_secs(9), ..Client::for_node(&config) };
+    let client = Client { timeout: DEADLINE, ..Client::for_node(&config) };
     // Receives one message and asserts that it arrives within a second of `visible_ms` (Unix time).
     let receive_in_time = async |topic: &str, visible_ms: &dyn Fn() -> i64| {
-        let (status, got) = client.receive(receive("g", topic, 7_000)).await;
+        let (status, got) = client.receive(receive("g", topic, LONG_POLL_MS)).await;
         assert_eq!((status, got.len()), (OK, 1), "{topic}");
         let late = crate::delay::now_ms() - visible_ms();
-        assert!((0..1_000).contains(&late), "{topic}: {late} ms after it was visible");
+        let in_time = |ms| Duration::from_millis(ms) < wake_bound(Duration::from_secs(1));
+        assert!(u64::try_from(late).is_ok_and(in_time), "{topic}: {late} ms after it was visible");
         got
     };
-    let delayed = typed_message("delay", T::Delay, 3);
+    let delayed = typed_message("delay", T::Delay, 2);
     let due =
         delayed.system_properties.clone().and_then(|system| system.delivery_timestamp).expect("field is set");
     assert_eq!(code(&client.send(delayed).await.status), OK);
@@ -248,8 +264,8 @@ async fn long_poll_wakes_when_a_message_becomes_visible() {
 
     client.store(typed_message("normal", T::Normal, 0)).await;
     let (_, first) = client.receive(receive("g", "normal", 1_000)).await;
-    let visible_at = crate::delay::now_ms() + 2_000;
-    let changed = client.change("g", &first[0], &crate::support::handle(&first[0]), 2).await;
+    let visible_at = crate::delay::now_ms() + 1_000;
+    let changed = client.change("g", &first[0], &crate::support::handle(&first[0]), 1).await;
     assert_eq!(code(&changed.status), OK);
     receive_in_time("normal", &|| visible_at).await;
     crate::support::stop(brokers).await;

@@ -1,7 +1,6 @@
 //! Mutual TLS between the brokers of a group.
 
 use std::path::Path;
-use std::time::Duration;
 
 use mq_broker::Broker;
 use mq_broker::tls::{NodeTlsMode, NodeTlsSection};
@@ -10,6 +9,7 @@ use mq_protocol::v2;
 use mq_runtime::exit::Exit;
 use mq_runtime::process::StartFailure as _;
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::DEADLINE;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -56,7 +56,7 @@ async fn a_group_with_mixed_modes_replicates_forwards_and_fails_over() {
         assert_eq!(stream.read_u8().await.is_ok(), accepts_plaintext);
     }
     make_leader(&configs, &brokers, 0).await;
-    let follower = Client { timeout: Duration::from_secs(20), ..Client::for_node(&configs[1]) };
+    let follower = Client { timeout: DEADLINE, ..Client::for_node(&configs[1]) };
     let store = async |size: usize| {
         let sent = async || code(&follower.send(message("t", vec![7; size])).await.status) == OK;
         wait_until("a forwarded send succeeds", sent).await;

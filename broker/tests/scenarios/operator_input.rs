@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use mq_broker::Config;
 use mq_runtime::config_file::Sources;
+use mq_timing::DEADLINE;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::child_process::{ChildGuard, mqbroker, wait_until_formed};
@@ -42,7 +43,7 @@ fn logs(command: &mut Command, expected: &[&str]) -> ChildGuard {
     let process = ChildGuard(
         command.stdout(Stdio::null()).stderr(log.reopen().expect("exists")).spawn().expect("runs"),
     );
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     loop {
         let text = std::fs::read_to_string(log.path()).expect("readable");
         if expected.iter().all(|part| text.contains(part)) {

@@ -1,7 +1,5 @@
 //! Where sends go when a topic is in several broker groups.
 
-use std::time::Duration;
-
 use mq_broker::config::GroupSection;
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::placement_admin_client::PlacementAdminClient;
@@ -10,9 +8,11 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::placement::rank;
 use mq_protocol::v2::{self, MessageType};
+use mq_timing::DEADLINE;
 
+use crate::manual_clock;
 use crate::support::{
-    Client, OK, admin, channel, cluster, code, join, message, put_group, receive, started, stop, test_permit,
+    Client, OK, admin, channel, cluster, code, join, message, put_group, receive, stop, test_permit,
     wait_until,
 };
 
@@ -162,7 +162,10 @@ async fn topic_without_a_placement_is_spread_over_all_its_copies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fewer_queues_keep_stored_and_delayed_messages() {
-    let (_env, configs, brokers) = started(1).await;
+    let _permit = test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let configs = cluster(dir.path(), 1);
+    let (clock, brokers) = manual_clock::start(&configs).await;
     let (config, client) = (&configs[0], Client::for_node(&configs[0]));
     let mixed = Some(mq_protocol::topic_type::MIXED);
     let resize = |queues| PutTopicRequest { queues: Some(queues), message_type: mixed, ..topic("") };
@@ -182,6 +185,7 @@ async fn fewer_queues_keep_stored_and_delayed_messages() {
     let writable: Vec<_> =
         queues.iter().map(|queue| queue.permission() == v2::Permission::ReadWrite).collect();
     assert_eq!(writable, [true, false, false, false]);
+    clock.set_wall(now + 3_000);
     let mut received = 0;
     wait_until("all messages arrive", async || {
         for message in client.receive(receive("g", "t", 500)).await.1 {
@@ -205,7 +209,7 @@ async fn send_rejected_by_a_drained_copy_goes_to_another() {
     let brokers = join(&configs).await;
     let (drained, entry) = (&configs[0], &configs[1]);
     assert_eq!(put(drained, topic("")).await, OK);
-    let client = Client { timeout: Duration::from_secs(10), ..Client::for_node(entry) };
+    let client = Client { timeout: DEADLINE, ..Client::for_node(entry) };
     // Caches the route to broker-a.
     client.store(message("t", "first")).await;
     assert_eq!(put(entry, topic("")).await, OK);

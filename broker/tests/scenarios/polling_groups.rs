@@ -12,17 +12,18 @@ use mq_protocol::forward::forwarding_client::ForwardingClient;
 use mq_protocol::forward::forwarding_server::{Forwarding, ForwardingServer};
 use mq_protocol::forward::{ForwardRequest, ForwardResponse};
 use mq_protocol::v2;
+use mq_timing::DEADLINE;
 use tonic::{Request, Response, Status};
 
 use crate::mock_name_server::{self, SPREAD_TOPIC as TOPIC};
 use crate::pop::bodies;
-use crate::receiving::timed;
+use crate::receiving::{LONG_POLL_MS, timed, wake_bound};
 use crate::support::{
     Client, OK, admin, attempt, channel, cluster, code, join, message, put_group, put_ordered_group,
     put_topic, receive, stop, test_permit, wait_until,
 };
 
-/// Several times less than the poll, with room for a loaded machine.
+/// The speed bound of a receive that does not wait for the end of its poll.
 const PROMPT: Duration = Duration::from_secs(3);
 
 /// Returns the configs of single-node broker groups `broker-a`, `broker-b` and so on.
@@ -61,7 +62,7 @@ pub async fn store(config: &Config, body: &str) {
 }
 
 fn consumer(config: &Config) -> Client {
-    Client { timeout: Duration::from_secs(15), ..Client::for_node(config) }
+    Client { timeout: DEADLINE, ..Client::for_node(config) }
 }
 
 fn naming(broker_group: &str, poll_ms: u64) -> v2::ReceiveMessageRequest {
@@ -81,19 +82,19 @@ fn tagged(poll_ms: u64) -> v2::ReceiveMessageRequest {
 async fn expect(client: &Client, request: v2::ReceiveMessageRequest, body: &str) {
     let (took, status, messages) = timed(client, request).await;
     assert_eq!((status, bodies(&messages)), (OK, vec![body.to_owned()]));
-    assert!(took < PROMPT && attempt(&messages[0]) == 1, "{body} after {took:?}");
+    assert!(took < wake_bound(PROMPT) && attempt(&messages[0]) == 1, "{body} after {took:?}");
     assert_eq!(code(&client.ack("g", &messages[0]).await.status), OK);
 }
 
 /// Checks a message that is stored before the receive, and one that arrives during it.
 async fn expect_from(holder: &Config, client: &Client, named: &str) {
     store(holder, "stored").await;
-    expect(client, naming(named, 10_000), "stored").await;
+    expect(client, naming(named, LONG_POLL_MS), "stored").await;
     let arrive = async {
         tokio::time::sleep(Duration::from_millis(150)).await;
         store(holder, "arriving").await;
     };
-    tokio::join!(expect(client, naming(named, 10_000), "arriving"), arrive);
+    tokio::join!(expect(client, naming(named, LONG_POLL_MS), "arriving"), arrive);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,7 +117,7 @@ async fn receive_finds_a_message_in_any_broker_group_and_serves_them_in_turn() {
     future::join_all(configs[1..].iter().map(|config| store(config, "rare"))).await;
     let mut received = Vec::new();
     while received.len() < 42 {
-        let one = v2::ReceiveMessageRequest { batch_size: 1, ..naming("broker-a", 10_000) };
+        let one = v2::ReceiveMessageRequest { batch_size: 1, ..naming("broker-a", LONG_POLL_MS) };
         let (status, messages) = client.receive(one).await;
         assert_eq!((status, messages.len(), attempt(&messages[0])), (OK, 1, 1));
         received.extend(bodies(&messages));
@@ -144,15 +145,18 @@ async fn native_push_and_retried_receives_stay_in_their_broker_group() {
     for config in &configs {
         put_ordered_group(config, "ordered").await;
     }
-    let mut retried = naming("broker-b", 1_000);
+    let mut retried = naming("broker-b", LONG_POLL_MS);
     (retried.group, retried.attempt_id) = (crate::support::resource("ordered"), Some("same".into()));
     for _ in 0..3 {
         let (_, messages) = client.receive(retried.clone()).await;
         assert_eq!((bodies(&messages), attempt(&messages[0])), (vec!["in b".to_owned()], 1));
     }
-    for poll_ms in [10_000, 0] {
+    for poll_ms in [LONG_POLL_MS, 0] {
         let (took, status, _) = timed(&client, receive("unknown", TOPIC, poll_ms)).await;
-        assert!(status == 40_403 && took < PROMPT, "every broker group rejects it: {status} after {took:?}");
+        assert!(
+            status == 40_403 && took < wake_bound(PROMPT),
+            "every broker group rejects it: {status} after {took:?}"
+        );
     }
     stop(brokers).await;
 }
@@ -248,7 +252,7 @@ async fn only_a_running_receive_skips_messages_for_its_filter() {
     assert_eq!(client.receive(tagged(1_200)).await.0, 40_401);
     store(&configs[1], "wanted by the next filter").await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    expect(&client, naming("broker-a", 10_000), "wanted by the next filter").await;
+    expect(&client, naming("broker-a", LONG_POLL_MS), "wanted by the next filter").await;
 
     store(&configs[1], "skipped").await;
     assert_eq!(client.receive(tagged(2_000)).await.0, 40_401);
@@ -271,7 +275,7 @@ async fn receive_gets_past_many_skipped_messages_in_another_broker_group() {
     let mut wanted = message(TOPIC, "wanted");
     wanted.system_properties.as_mut().expect("field is set").tag = Some("a".into());
     producer.store(wanted).await;
-    let (status, messages) = consumer(&configs[0]).receive(tagged(10_000)).await;
+    let (status, messages) = consumer(&configs[0]).receive(tagged(LONG_POLL_MS)).await;
     assert_eq!((status, bodies(&messages)), (OK, vec!["wanted".to_owned()]));
     stop(brokers).await;
 }

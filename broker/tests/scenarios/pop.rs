@@ -7,10 +7,12 @@ use mq_broker::Config;
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
 use mq_protocol::v2;
 use mq_protocol::v2::pull_message_response::Content;
+use mq_timing::{DEADLINE, speed_bound};
 
+use crate::receiving::{LONG_POLL_MS, wake_bound};
 use crate::support::{
-    Client, OK, admin, attempt, cluster, code, handle, leader, make_leader, message, put_group,
-    put_ordered_group, put_topic, receive, resource, start,
+    Client, OK, admin, attempt, cluster, code, handle, make_leader, message, put_group, put_ordered_group,
+    put_topic, receive_and_hold, resource, stable_leader, start, started_with, wait_for_leader,
 };
 
 pub fn duration(ms: u64) -> Option<prost_types::Duration> {
@@ -59,7 +61,7 @@ pub async fn forward(client: &Client, group: &str, message: &v2::Message) -> i32
 /// An assignment names a broker group at its leader's address.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_assigns_the_same_queues() {
-    let (_env, configs, brokers) = crate::support::started(3).await;
+    let (_env, configs, brokers) = started_with(3, stable_leader).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
     put_ordered_group(&configs[0], "o").await;
@@ -114,21 +116,21 @@ async fn ack_in_an_ordered_group_wakes_a_long_poll() {
     put_topic(&config, "f", v2::MessageType::Fifo).await;
     put_ordered_group(&config, "o").await;
     let mut client = Client::for_node(&config);
-    client.timeout = Duration::from_secs(25);
+    client.timeout = DEADLINE;
     for number in 0..2 {
         client.store(grouped("f", "only", &number.to_string())).await;
     }
-    let (_, held) = client.receive(receive("o", "f", 3_000)).await;
+    let (_, held) = client.receive(receive_and_hold("o", "f", 3_000)).await;
     assert_eq!(bodies(&held), ["0"]);
     let start_time = std::time::Instant::now();
-    let waiting = client.receive(receive("o", "f", 20_000));
+    let waiting = client.receive(receive_and_hold("o", "f", LONG_POLL_MS));
     let acking = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!(code(&client.ack("o", &held[0]).await.status), OK);
     };
     let ((status, next), ()) = tokio::join!(waiting, acking);
     assert_eq!((status, bodies(&next)), (OK, vec!["1".to_owned()]));
-    assert!(start_time.elapsed() < Duration::from_secs(8), "{:?}", start_time.elapsed());
+    assert!(start_time.elapsed() < wake_bound(Duration::from_secs(8)), "{:?}", start_time.elapsed());
     crate::support::stop(brokers).await;
 }
 
@@ -146,20 +148,20 @@ async fn order_is_kept_across_a_leader_change_with_a_message_in_flight() {
     }
     let conflict = clients[0].send(message("f", "no message group")).await;
     assert_eq!(code(&conflict.status), 40_014);
-    let old = leader(&brokers).expect("a leader");
-    let held = clients[(old + 1) % 3].receive(receive("o", "f", 3_000)).await;
+    let old = wait_for_leader(&brokers).await;
+    let held = clients[(old + 1) % 3].receive(receive_and_hold("o", "f", 3_000)).await;
     assert_eq!(
         (held.0, bodies(&held.1)),
         (OK, vec!["0".to_owned()]),
         "one in-flight message per message group"
     );
     make_leader(&configs, &brokers, (old + 1) % 3).await;
-    let (status, none) = clients[old].receive(receive("o", "f", 600)).await;
+    let (status, none) = clients[old].receive(receive_and_hold("o", "f", 600)).await;
     assert_eq!((status, none.len()), (40_401, 0), "still locked under the new leader");
     assert_eq!(code(&clients[old].ack("o", &held.1[0]).await.status), OK);
     for number in 1..9 {
         let client = &clients[number % 3];
-        let (status, messages) = client.receive(receive("o", "f", 5_000)).await;
+        let (status, messages) = client.receive(receive_and_hold("o", "f", 5_000)).await;
         assert_eq!((status, bodies(&messages)), (OK, vec![number.to_string()]));
         assert_eq!(code(&client.ack("o", &messages[0]).await.status), OK);
     }
@@ -180,14 +182,14 @@ async fn dead_lettering_a_message_twice_stores_one_copy() {
         (system.tag, system.keys) = (Some("tag".into()), vec!["k1".into(), "k2".into()]);
     }
     clients[0].store(sent.clone()).await;
-    let (_, messages) = clients[1].receive(receive("g", "t", 3_000)).await;
+    let (_, messages) = clients[1].receive(receive_and_hold("g", "t", 3_000)).await;
     assert_eq!(messages.len(), 1);
-    let old = leader(&brokers).expect("a leader");
+    let old = wait_for_leader(&brokers).await;
     assert_eq!(forward(&clients[(old + 1) % 3], "g", &messages[0]).await, OK);
     make_leader(&configs, &brokers, (old + 1) % 3).await;
     assert_eq!(forward(&clients[old], "g", &messages[0]).await, OK, "retried under a new leader");
     assert_eq!(code(&clients[0].ack("g", &messages[0]).await.status), OK, "the delivery is already complete");
-    let (status, dead) = clients[2].receive(receive("reader", "%DLQ%g", 5_000)).await;
+    let (status, dead) = clients[2].receive(receive_and_hold("reader", "%DLQ%g", 5_000)).await;
     assert_eq!((status, dead.len()), (OK, 1));
     let (original, copy) =
         (sent.system_properties.unwrap_or_default(), dead[0].system_properties.clone().unwrap_or_default());
@@ -200,7 +202,7 @@ async fn dead_lettering_a_message_twice_stores_one_copy() {
     assert_eq!((&dead[0].body, &dead[0].user_properties), (&sent.body, &sent.user_properties));
     assert_eq!(copy.delivery_attempt, Some(2), "one attempt on the original topic plus this one");
     assert_eq!(code(&clients[0].ack("reader", &dead[0]).await.status), OK);
-    let (status, none) = clients[0].receive(receive("reader", "%DLQ%g", 600)).await;
+    let (status, none) = clients[0].receive(receive_and_hold("reader", "%DLQ%g", 600)).await;
     assert_eq!((status, none.len()), (40_401, 0), "one copy");
     assert_eq!(
         forward(&clients[0], "g", &v2::Message { topic: resource("t"), ..Default::default() }).await,
@@ -227,23 +229,21 @@ async fn message_is_dead_lettered_when_its_attempts_are_exhausted() {
     let client = Client::for_node(&configs[0]);
     client.store(message("t", "m")).await;
     for number in 1..=3 {
-        let short =
-            v2::ReceiveMessageRequest { invisible_duration: duration(500), ..receive("g", "t", 3_000) };
+        let short = v2::ReceiveMessageRequest {
+            invisible_duration: duration(200),
+            ..receive("g", "t", LONG_POLL_MS)
+        };
         let (_, messages) = client.receive(short).await;
         assert_eq!(messages.iter().map(attempt).collect::<Vec<_>>(), [number]);
     }
     let start_time = std::time::Instant::now();
-    let (status, dead) = client.receive(receive("reader", "%DLQ%g", 4_000)).await;
     // The dead-letter topic is created with its first message.
-    let dead = if status == 40_402 {
-        tokio::time::sleep(Duration::from_millis(1_500)).await;
-        client.receive(receive("reader", "%DLQ%g", 3_000)).await.1
-    } else {
-        dead
-    };
-    assert!(start_time.elapsed() < Duration::from_secs(5), "{:?}", start_time.elapsed());
+    let created = async || brokers[0].groups().with_topic("", "%DLQ%g").is_some();
+    crate::support::wait_until("the dead-letter topic exists", created).await;
+    let (_, dead) = client.receive(receive_and_hold("reader", "%DLQ%g", LONG_POLL_MS)).await;
+    assert!(start_time.elapsed() < speed_bound(Duration::from_secs(5)), "{:?}", start_time.elapsed());
     assert_eq!(bodies(&dead), ["m"]);
-    let (status, none) = client.receive(receive("g", "t", 600)).await;
+    let (status, none) = client.receive(receive_and_hold("g", "t", 600)).await;
     assert_eq!((status, none.len()), (40_401, 0));
     crate::support::stop(brokers).await;
 }
@@ -355,7 +355,7 @@ async fn pull_and_offset_requests_work_through_every_node() {
             client.stub.clone().sync_lite_subscription(client.request(lite)).await.expect("a response");
         assert_eq!(code(&response.into_inner().status), 50_100);
     }
-    let (_, rest) = clients[1].receive(receive("g", "t", 2_000)).await;
+    let (_, rest) = clients[1].receive(receive_and_hold("g", "t", 2_000)).await;
     assert_eq!(bodies(&rest), ["3"], "delivery resumes at the committed offset");
     let ids: BTreeSet<_> = rest.iter().map(handle).collect();
     assert_eq!(ids.len(), 1);

@@ -1,11 +1,13 @@
 //! The `mqbroker` binary: invalid settings, dev mode and graceful shutdown.
 
+use std::cell::Cell;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
 use mq_protocol::v2;
+use mq_timing::{DEADLINE, speed_bound};
 
 use crate::child_process::{ChildGuard, mqbroker, run, wait_until_formed};
 use crate::support::{Client, OK, cluster, code, free_ports, message, put_topic, resource, test_permit};
@@ -101,24 +103,35 @@ async fn leader_transfers_leadership_on_sigterm_and_exits_with_0() {
     let stopped =
         configs.iter().position(|config| config.client_listen == leader_address).expect("one of them");
     let survivor = clients[(stopped + 1) % 3].clone();
+    let (loaded, exited) = (Cell::new(false), Cell::new(false));
     let load = async {
         let (mut last, mut longest, mut sent) = (Instant::now(), Duration::ZERO, 0);
-        let start_time = Instant::now();
-        while start_time.elapsed() < Duration::from_secs(5) {
+        let mut after_exit = 0;
+        while after_exit < 30 {
             let one = message("t", format!("{sent}"));
             // Retry the same message, as an official client does.
-            while code(&survivor.send(one.clone()).await.status) != OK {}
+            while code(&survivor.send(one.clone()).await.status) != OK {
+                assert!(last.elapsed() < DEADLINE, "no send is acknowledged");
+            }
             longest = longest.max(last.elapsed());
             (last, sent) = (Instant::now(), sent + 1);
+            loaded.set(sent >= 30);
+            after_exit += u32::from(exited.get());
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
         (longest, sent)
     };
     let stop = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        members[stopped].terminate(Duration::from_secs(30)).await
+        crate::support::wait_until("sends are acknowledged", async || loaded.get()).await;
+        let exit_code = members[stopped].terminate(Duration::from_secs(30)).await;
+        exited.set(true);
+        exit_code
     };
     let ((longest, sent), exit_code) = tokio::join!(load, stop);
     assert_eq!(exit_code, Some(0));
-    assert!(sent > 50 && longest < Duration::from_secs(2), "{sent} sends, longest gap {longest:?}");
+    assert!(
+        sent > 50 && longest < speed_bound(Duration::from_secs(2)),
+        "{sent} sends, longest gap {longest:?}"
+    );
     assert_ne!(leader(&survivor).await, Some(leader_address));
 }

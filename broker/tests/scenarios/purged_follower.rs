@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Client, OK, admin, cluster, code, deps, digests, leader, message, put_group, put_topic, receive,
-    wait_until,
+    Client, OK, admin, cluster, code, deps, digests, message, put_group, put_topic, receive_and_hold,
+    wait_for_leader, wait_until,
 };
 use mq_broker::config::Config;
 use mq_broker::{Broker, Deps};
@@ -12,6 +12,7 @@ use mq_protocol::cluster::{DeleteExpiredCommitLogRequest, QueueInfo, QueueOffset
 use mq_protocol::v2;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
+use mq_timing::{DEADLINE, speed_bound};
 
 const SEGMENT: u64 = 64 << 10;
 
@@ -48,7 +49,7 @@ async fn receive_all(client: &Client, count: u64, acked: &[v2::Message]) {
     let id = |message: &v2::Message| message.system_properties.clone().map(|system| system.message_id);
     let mut got = 0;
     while got < count {
-        let (status, messages) = client.receive(receive("g", "t", 1_000)).await;
+        let (status, messages) = client.receive(receive_and_hold("g", "t", 1_000)).await;
         assert_eq!(status, OK, "{got} of {count}");
         for message in &messages {
             assert!(acked.iter().all(|acked| id(acked) != id(message)), "redelivered after its ack");
@@ -113,14 +114,13 @@ async fn purged_follower_catches_up_without_new_writes() {
     let mut brokers = start_on_disk(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    wait_until("a leader is ready", async || leader(&brokers).is_some()).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let (lagging, third) = ((leader_index + 1) % 3, (leader_index + 2) % 3);
     let client = Client::for_node(&configs[leader_index]);
     send(&client, 8).await;
     brokers.remove(lagging).stop().await;
     send(&client, 40).await;
-    let (_, held) = client.receive(receive("g", "t", 1_000)).await;
+    let (_, held) = client.receive(receive_and_hold("g", "t", 1_000)).await;
     assert!(!held.is_empty());
     for message in &held {
         assert_eq!(code(&client.ack("g", message).await.status), OK);
@@ -136,7 +136,7 @@ async fn purged_follower_catches_up_without_new_writes() {
         queues(&configs[lagging], true).await == expected
     })
     .await;
-    assert!(start_time.elapsed() < Duration::from_secs(15), "{:?}", start_time.elapsed());
+    assert!(start_time.elapsed() < speed_bound(Duration::from_secs(15)), "{:?}", start_time.elapsed());
     wait_until("the follower has opened its log", async || group.raft.log().is_some()).await;
     let log = group.raft.log().expect("just seen");
     assert!(
@@ -160,7 +160,7 @@ async fn purged_follower_catches_up_without_new_writes() {
     let successor = brokers[lagging].groups().only().expect("one group").clone();
     let current = brokers[leader_index].groups().only().expect("one group").clone();
     let target = successor.raft.node_id();
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + DEADLINE;
     current.raft.transfer_leadership(Some(target), deadline).await.expect("the follower is caught up");
     wait_until("the node is the leader", async || successor.leads()).await;
     let client = Client::for_node(&configs[lagging]);

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{Client, OK, admin, leader, message, put_topic, wait_until};
+use crate::support::{
+    Client, OK, admin, message, put_topic, stable_leader, started_with, wait_for_leader, wait_until,
+};
 use mq_broker::config::Config;
 use mq_protocol::cluster::{DeleteTopicRequest, QueueOffsetsRequest, ReadQueueRequest, ReadQueueResponse};
 use mq_protocol::message::Record;
 use mq_protocol::v2;
+use mq_timing::speed_bounds;
 
 fn read_request(topic: &str, queue: u32) -> ReadQueueRequest {
     ReadQueueRequest { topic: topic.into(), queue, ..Default::default() }
@@ -18,8 +21,8 @@ async fn read(config: &Config, request: ReadQueueRequest) -> ReadQueueResponse {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_member_has_the_same_records_at_the_same_offsets() {
-    let (_env, configs, brokers) = crate::support::started(3).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let (_env, configs, brokers) = started_with(3, stable_leader).await;
+    let leader_index = wait_for_leader(&brokers).await;
     let follower = (leader_index + 1) % 3;
     put_topic(&configs[leader_index], "t", v2::MessageType::Normal).await;
     let client = Client::for_node(&configs[leader_index]);
@@ -76,7 +79,9 @@ async fn missing_offsets_queues_and_topics_are_distinguished() {
     let (_env, configs, brokers) = crate::support::started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     for number in 0..12 {
-        Client::for_node(&configs[0]).store(message("t", vec![number; 1 << 20])).await;
+        Client::for_node(&configs[0])
+            .store(message("t", vec![number; if speed_bounds() { 1 << 20 } else { 1 << 10 }]))
+            .await;
     }
     let at = |from, max| ReadQueueRequest { from, max, ..read_request("t", 0) };
     let max_offset = read(&configs[0], at(0, 0)).await.max_offset;

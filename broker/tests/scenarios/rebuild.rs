@@ -90,6 +90,9 @@ async fn missing_truncated_or_corrupt_queue_files_are_rebuilt_from_the_log() {
     let segments = std::fs::read_dir(config.data.join("broker-a/commitlog")).expect("exists").count();
     assert!(segments > 5, "{segments} segments");
 
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("SEED is a number"));
+    println!("SEED={seed}");
+    let random = mq_runtime::random::Random::seeded(seed);
     for case in ["one emptied", "all gone", "all random", "one truncated and one a directory"] {
         let files = queue_files(&config);
         assert!(files.len() >= 8, "{files:?}");
@@ -101,7 +104,7 @@ async fn missing_truncated_or_corrupt_queue_files_are_rebuilt_from_the_log() {
             }
             "all random" => files.iter().for_each(|file| {
                 let len = std::fs::metadata(file).expect("exists").len();
-                let bytes: Vec<u8> = (0..len).map(|_| mq_runtime::random::u64() as u8).collect();
+                let bytes: Vec<u8> = (0..len).map(|_| random.u64() as u8).collect();
                 std::fs::write(file, bytes).expect("written");
             }),
             _ => {

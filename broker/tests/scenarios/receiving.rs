@@ -5,12 +5,23 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::{ListSubscriptionGroupsRequest, ListTopicsRequest, PutTopicRequest};
 use mq_protocol::v2;
+use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 
+use crate::manual_clock;
 use crate::pop::{bodies, duration, grouped, put};
 use crate::support::{
-    Client, OK, admin, attempt, cluster, code, dev_config, handle, message, put_group, put_topic, receive,
-    start,
+    Client, OK, admin, attempt, cluster, code, dev_config, handle, message, put_group, put_topic,
+    receive_and_hold, start,
 };
+
+/// The longest poll that a broker grants by default.
+pub const LONG_POLL_MS: u64 = 20_000;
+
+/// Returns `bound` if speed bounds apply, and otherwise a bound that only shows that a poll of [`LONG_POLL_MS`]
+/// was woken before its end.
+pub fn wake_bound(bound: Duration) -> Duration {
+    if speed_bounds() { bound } else { Duration::from_millis(LONG_POLL_MS / 4 * 3) }
+}
 
 /// Performs a receive and returns its duration, status code and messages.
 pub async fn timed(client: &Client, request: v2::ReceiveMessageRequest) -> (Duration, i32, Vec<v2::Message>) {
@@ -19,8 +30,21 @@ pub async fn timed(client: &Client, request: v2::ReceiveMessageRequest) -> (Dura
     (start_time.elapsed(), status, messages)
 }
 
-pub fn in_range_ms(took: Duration, from_ms: u64, to_ms: u64) -> bool {
-    (Duration::from_millis(from_ms)..Duration::from_millis(to_ms)).contains(&took)
+/// Builds a request that only the broker times out, so that its response cannot race with the client's timer.
+pub fn without_deadline<T>(client: &Client, message: T) -> tonic::Request<T> {
+    let mut request = client.request(message);
+    request.metadata_mut().remove("grpc-timeout");
+    request
+}
+
+/// Returns the status code of a receive that is sent [`without_deadline`].
+pub async fn receive_status(client: &Client, request: v2::ReceiveMessageRequest) -> i32 {
+    let stream = client.stub.clone().receive_message(without_deadline(client, request)).await;
+    let first = stream.expect("a response").into_inner().message().await.expect("a stream").expect("an item");
+    match first.content {
+        Some(v2::receive_message_response::Content::Status(status)) => status.code,
+        other => panic!("the first item is {other:?}"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,10 +53,10 @@ async fn a_receive_reaches_every_queue_and_is_bounded_by_its_batch_size() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client::for_node(&config);
+    let client = Client { timeout: DEADLINE, ..Client::for_node(&config) };
     let wide = PutTopicRequest { name: "wide".into(), queues: Some(16), ..Default::default() };
     assert_eq!(admin(&config).put_topic(wide).await.expect("a response").into_inner().code, OK);
-    client.receive(receive("g", "wide", 100)).await;
+    client.receive(receive_and_hold("g", "wide", 100)).await;
     // Round-robin selection puts one message in each of the 16 queues, so the last receive must find the only
     // non-empty one.
     for number in 0..16 {
@@ -40,10 +64,10 @@ async fn a_receive_reaches_every_queue_and_is_bounded_by_its_batch_size() {
     }
     let mut queues = Vec::new();
     for _ in 0..16 {
-        let one = v2::ReceiveMessageRequest { batch_size: 1, ..receive("g", "wide", 2_500) };
+        let one = v2::ReceiveMessageRequest { batch_size: 1, ..receive("g", "wide", LONG_POLL_MS) };
         let (took, status, messages) = timed(&client, one).await;
         assert_eq!((status, messages.len()), (OK, 1));
-        assert!(took < Duration::from_secs(5), "{took:?}");
+        assert!(took < wake_bound(Duration::from_secs(5)), "{took:?}");
         queues.push(messages[0].system_properties.clone().unwrap_or_default().queue_id);
         assert_eq!(code(&client.ack("g", &messages[0]).await.status), OK);
     }
@@ -93,7 +117,7 @@ async fn invisible_durations_are_bounded_and_expire_on_time() {
         let granted = messages[0].system_properties.clone().unwrap_or_default().invisible_duration;
         assert_eq!(granted, signed(ms));
     }
-    let (_, got) = client.receive(receive("g", "t", 500)).await;
+    let (_, got) = client.receive(receive_and_hold("g", "t", 500)).await;
     let change = async |handle: &str, ms| {
         let request = v2::ChangeInvisibleDurationRequest {
             group: crate::support::resource("g"),
@@ -113,23 +137,23 @@ async fn invisible_durations_are_bounded_and_expire_on_time() {
     // Change to the maximum, then to a duration short enough to wait for. Each change invalidates the
     // previous handle.
     let mut requested_at = Instant::now();
-    for ms in [max_ms, 3_000] {
+    for ms in [max_ms, 1_000] {
         requested_at = Instant::now();
         let (status, next) = change(&latest, ms).await;
         assert!(status == OK && !next.is_empty() && next != latest);
         assert_eq!(change(&latest, ms).await.0, 40_013, "replaced");
         latest = next;
     }
-    let mut expected = 3_000;
+    let mut expected = 1_000;
     for (number, next_ms) in [(2, Some(1)), (3, Some(0)), (4, None)] {
         let changed = Instant::now();
-        let long_poller = Client { timeout: Duration::from_secs(10), ..client.clone() };
-        let (status, redelivered) = long_poller.receive(receive("g", "t", 8_000)).await;
+        let long_poller = Client { timeout: DEADLINE, ..client.clone() };
+        let (status, redelivered) = long_poller.receive(receive_and_hold("g", "t", LONG_POLL_MS)).await;
         assert_eq!((status, redelivered.iter().map(attempt).collect::<Vec<_>>()), (OK, vec![number]));
         // The broker started the timer between the request and its response.
         let (least, most) = (changed.elapsed(), requested_at.elapsed());
         assert!(most >= Duration::from_millis(u64::max(expected, 150) - 150), "{expected} ms: {most:?}");
-        assert!(in_range_ms(least, 0, expected + 1_000), "{expected} ms: {least:?}");
+        assert!(least < wake_bound(Duration::from_millis(expected + 1_000)), "{expected} ms: {least:?}");
         if let Some(ms) = next_ms {
             requested_at = Instant::now();
             assert_eq!(change(&handle(&redelivered[0]), ms).await.0, OK);
@@ -139,81 +163,81 @@ async fn invisible_durations_are_bounded_and_expire_on_time() {
     crate::support::stop(brokers).await;
 }
 
-/// Scaled down to a tenth of the durations.
 #[tokio::test(flavor = "multi_thread")]
 async fn duration_change_causes_one_redelivery_and_invalidates_the_old_handle() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let mut config = dev_config(dir.path());
     config.limits.invisible_ms_min = 200;
-    let brokers = start(std::slice::from_ref(&config)).await;
-    let client = Client { timeout: Duration::from_secs(8), ..Client::for_node(&config) };
+    let (clock, brokers) = manual_clock::start(std::slice::from_ref(&config)).await;
+    let client = Client { timeout: DEADLINE, ..Client::for_node(&config) };
     let invisible = |topic: &str, ms| v2::ReceiveMessageRequest {
         invisible_duration: duration(ms),
         ..receive("g", topic, 5_000)
     };
     let short_poll = |topic: &str| v2::ReceiveMessageRequest {
         invisible_duration: duration(60_000),
-        ..receive("g", topic, 900)
+        ..receive("g", topic, 0)
     };
-    let same_end = async {
-        client.store(message("end", "x")).await;
-        let received = Instant::now();
-        let (_, first) = client.receive(invisible("end", 3_000)).await;
-        tokio::time::sleep(Duration::from_millis(1_000)).await;
-        assert_eq!(code(&client.change("g", &first[0], &handle(&first[0]), 2).await.status), OK);
-        let (status, redelivered) = client.receive(invisible("end", 60_000)).await;
-        assert_eq!((status, redelivered.len(), attempt(&redelivered[0])), (OK, 1, 2));
-        assert!(in_range_ms(received.elapsed(), 2_800, 4_000), "{:?}", received.elapsed());
-        assert_eq!(client.receive(short_poll("end")).await, (40_401, vec![]), "one redelivery");
-    };
-    let new_handle = async {
-        client.store(message("new", "x")).await;
-        let (_, first) = client.receive(invisible("new", 1_000)).await;
-        let mut latest = handle(&first[0]);
-        for _ in 0..5 {
-            let changed = client.change("g", &first[0], &latest, 1).await;
-            assert_eq!(code(&changed.status), OK);
-            latest = changed.receipt_handle;
-            tokio::time::sleep(Duration::from_millis(300)).await;
-        }
-        // The message never became visible in between, and the five extensions do not count as attempts.
-        let (_, redelivered) = client.receive(invisible("new", 1_000)).await;
-        assert_eq!(redelivered.iter().map(attempt).collect::<Vec<_>>(), [2]);
-        let changed = client.change("g", &redelivered[0], &handle(&redelivered[0]), 2).await;
-        let mut updated = redelivered[0].clone();
-        updated.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
-        assert_eq!(code(&client.ack("g", &redelivered[0]).await.status), 40_013, "replaced by the change");
-        assert_eq!(code(&client.ack("g", &updated).await.status), OK);
-        tokio::time::sleep(Duration::from_millis(2_200)).await;
-        assert_eq!(client.receive(short_poll("new")).await, (40_401, vec![]), "acked by the new handle");
-    };
-    let stale = async {
-        let (one, two) = (client.clone(), Client { id: "another".into(), ..client.clone() });
-        client.store(message("stale", "x")).await;
-        let (_, first) = one.receive(invisible("stale", 500)).await;
-        let (_, second) = two.receive(invisible("stale", 1_500)).await;
-        assert_eq!((attempt(&first[0]), attempt(&second[0])), (1, 2));
-        let response = one.ack("g", &first[0]).await;
-        assert_eq!((code(&response.status), code(&response.entries[0].status)), (40_013, 40_013));
-        let (_, third) = one.receive(invisible("stale", 60_000)).await;
-        assert_eq!(third.iter().map(attempt).collect::<Vec<_>>(), [3], "the stale ack had no effect");
-    };
-    tokio::join!(same_end, new_handle, stale);
+
+    client.store(message("end", "x")).await;
+    let (_, first) = client.receive(invisible("end", 3_000)).await;
+    clock.advance(1_000);
+    assert_eq!(code(&client.change("g", &first[0], &handle(&first[0]), 2).await.status), OK);
+    clock.advance(1_999);
+    assert_eq!(client.receive(short_poll("end")).await, (40_401, vec![]), "still invisible");
+    clock.advance(1);
+    let (status, redelivered) = client.receive(invisible("end", 60_000)).await;
+    assert_eq!((status, redelivered.len(), attempt(&redelivered[0])), (OK, 1, 2));
+    clock.advance(1_000);
+    assert_eq!(client.receive(short_poll("end")).await, (40_401, vec![]), "one redelivery");
+
+    client.store(message("new", "x")).await;
+    let (_, first) = client.receive(invisible("new", 1_000)).await;
+    let mut latest = handle(&first[0]);
+    for _ in 0..5 {
+        let changed = client.change("g", &first[0], &latest, 1).await;
+        assert_eq!(code(&changed.status), OK);
+        latest = changed.receipt_handle;
+        clock.advance(300);
+    }
+    clock.advance(700);
+    // The message never became visible in between, and the five extensions do not count as attempts.
+    let (_, redelivered) = client.receive(invisible("new", 1_000)).await;
+    assert_eq!(redelivered.iter().map(attempt).collect::<Vec<_>>(), [2]);
+    let changed = client.change("g", &redelivered[0], &handle(&redelivered[0]), 2).await;
+    let mut updated = redelivered[0].clone();
+    updated.system_properties.get_or_insert_default().receipt_handle = Some(changed.receipt_handle);
+    assert_eq!(code(&client.ack("g", &redelivered[0]).await.status), 40_013, "replaced by the change");
+    assert_eq!(code(&client.ack("g", &updated).await.status), OK);
+    clock.advance(2_200);
+    assert_eq!(client.receive(short_poll("new")).await, (40_401, vec![]), "acked by the new handle");
+
+    let (one, two) = (client.clone(), Client { id: "another".into(), ..client.clone() });
+    client.store(message("stale", "x")).await;
+    let (_, first) = one.receive(invisible("stale", 500)).await;
+    clock.advance(500);
+    let (_, second) = two.receive(invisible("stale", 1_500)).await;
+    assert_eq!((attempt(&first[0]), attempt(&second[0])), (1, 2));
+    let response = one.ack("g", &first[0]).await;
+    assert_eq!((code(&response.status), code(&response.entries[0].status)), (40_013, 40_013));
+    clock.advance(1_500);
+    let (_, third) = one.receive(invisible("stale", 60_000)).await;
+    assert_eq!(third.iter().map(attempt).collect::<Vec<_>>(), [3], "the stale ack had no effect");
     crate::support::stop(brokers).await;
 }
 
 /// Receives batches of 32 and acks a random half of each.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_unacked_messages_are_redelivered() {
-    const MESSAGES: usize = 1_000;
+    let count: usize = if speed_bounds() { 1_000 } else { 300 };
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let mut config = dev_config(dir.path());
     config.limits.invisible_ms_min = 200;
-    let brokers = start(std::slice::from_ref(&config)).await;
+    let (clock, brokers) = manual_clock::start(std::slice::from_ref(&config)).await;
     let client = Client::for_node(&config);
-    for from in (0..MESSAGES).step_by(100) {
+    for from in (0..count).step_by(100) {
         let batch = (from..from + 100).map(|number| message("t", number.to_string())).collect();
         assert_eq!(code(&client.send_all(batch).await.into_inner().status), OK);
     }
@@ -221,11 +245,12 @@ async fn only_unacked_messages_are_redelivered() {
     // By body: the number of deliveries and whether the message was acked.
     let mut received: BTreeMap<String, (u32, bool)> = BTreeMap::new();
     let start_time = Instant::now();
-    while received.values().filter(|(_, acked)| *acked).count() < MESSAGES {
-        assert!(start_time.elapsed() < Duration::from_secs(40), "not done after {:?}", start_time.elapsed());
-        let request =
-            v2::ReceiveMessageRequest { invisible_duration: duration(700), ..receive("g", "t", 1_500) };
+    while received.values().filter(|(_, acked)| *acked).count() < count {
+        assert!(start_time.elapsed() < DEADLINE, "not done after {:?}", start_time.elapsed());
+        let request = v2::ReceiveMessageRequest { invisible_duration: duration(700), ..receive("g", "t", 0) };
         let (_, mut messages) = client.receive(request).await;
+        // Redeliveries mix with first deliveries.
+        clock.advance(200);
         for message in &messages {
             let (times, acked) = received.entry(bodies(std::slice::from_ref(message)).remove(0)).or_default();
             assert!(!*acked, "redelivered after its ack");
@@ -240,9 +265,10 @@ async fn only_unacked_messages_are_redelivered() {
             received.entry(bodies(&[chosen]).remove(0)).or_default().1 = true;
         }
     }
-    assert_eq!(received.len(), MESSAGES);
+    assert_eq!(received.len(), count);
     assert!(received.values().any(|(times, _)| *times > 1), "some messages were redelivered");
-    let request = receive("g", "t", 1_000);
+    clock.advance(700);
+    let request = receive_and_hold("g", "t", 0);
     assert_eq!(client.receive(request).await, (40_401, vec![]));
     crate::support::stop(brokers).await;
 }
@@ -250,13 +276,13 @@ async fn only_unacked_messages_are_redelivered() {
 /// Each message goes to one consumer of a group, and every group gets all messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn consumers_share_messages_within_a_group_but_not_across_groups() {
-    const MESSAGES: usize = 1_000;
+    let count: usize = if speed_bounds() { 1_000 } else { 300 };
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
     let client = Client::for_node(&config);
-    for from in (0..MESSAGES).step_by(100) {
+    for from in (0..count).step_by(100) {
         let batch = (from..from + 100).map(|number| message("t", number.to_string())).collect();
         assert_eq!(code(&client.send_all(batch).await.into_inner().status), OK);
     }
@@ -264,7 +290,7 @@ async fn consumers_share_messages_within_a_group_but_not_across_groups() {
         let client = Client { id: id.into(), ..client.clone() };
         let mut got = Vec::new();
         loop {
-            let (status, messages) = client.receive(receive(group, "t", 800)).await;
+            let (status, messages) = client.receive(receive_and_hold(group, "t", 800)).await;
             if status == 40_401 {
                 return got;
             }
@@ -281,8 +307,8 @@ async fn consumers_share_messages_within_a_group_but_not_across_groups() {
         numbers.sort_unstable();
         numbers
     };
-    assert_eq!(all([one, two].concat()), (0..MESSAGES).collect::<Vec<_>>());
-    assert_eq!(all(other), (0..MESSAGES).collect::<Vec<_>>());
+    assert_eq!(all([one, two].concat()), (0..count).collect::<Vec<_>>());
+    assert_eq!(all(other), (0..count).collect::<Vec<_>>());
     crate::support::stop(brokers).await;
 }
 
@@ -357,7 +383,7 @@ async fn ordered_group_gets_the_fifo_setting_and_its_backlog_in_order() {
         let mut responses =
             client.stub.clone().telemetry(client.request(stream)).await.expect("open").into_inner();
         let first = responses.message().await.expect("a stream").expect("a response");
-        assert!(start_time.elapsed() < Duration::from_millis(500), "{:?}", start_time.elapsed());
+        assert!(start_time.elapsed() < speed_bound(Duration::from_millis(500)), "{:?}", start_time.elapsed());
         let Some(v2::settings::PubSub::Subscription(subscription)) =
             crate::telemetry::settings_of(first).pub_sub
         else {

@@ -5,10 +5,12 @@ use std::time::Duration;
 use mq_broker::{Broker, Config};
 use mq_protocol::v2;
 use mq_protocol::v2::TransactionResolution::Commit;
+use mq_runtime::clock::{Clock as _, ManualClock};
 
-use crate::delay::{delayed, id, now_ms, recall, store, visible_entries};
+use crate::delay::{delayed, id, recall, store, visible_entries};
+use crate::manual_clock;
 use crate::support::{
-    Client, OK, cluster, code, digests, join, leader, message, put_group, put_topic, receive, start,
+    Client, OK, cluster, code, digests, leader, message, put_group, put_topic, receive, wait_for_leader,
     wait_until,
 };
 use crate::transactions::{end_in, half};
@@ -32,7 +34,7 @@ fn short_retention(dir: &std::path::Path) -> Vec<Config> {
 }
 
 /// Sends messages until every member has purged its log up to offset `to`.
-async fn fill(client: &Client, brokers: &[Broker], to: u64) {
+async fn fill(clock: &ManualClock, client: &Client, brokers: &[Broker], to: u64) {
     let floor = |broker: &Broker| {
         let group = broker.groups().only().expect("one group").clone();
         let status = group.raft.status();
@@ -41,26 +43,27 @@ async fn fill(client: &Client, brokers: &[Broker], to: u64) {
     wait_until("the log is purged", async || {
         client.store(message("n", vec![7; 8 << 10])).await;
         tokio::time::sleep(Duration::from_millis(30)).await;
+        clock.advance(30);
         brokers.iter().all(|broker| floor(broker) >= to)
     })
     .await;
 }
 
-/// Scaled down to a delay of 10 s and a retention of 1 s. Covers a snapshot, a leader change and a full
+/// Scaled down to a delay of 100 s and a retention of 1 s. Covers a snapshot, a leader change and a full
 /// restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn relocated_records_keep_their_handles_and_ids() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let configs = short_retention(dir.path());
-    let mut brokers = start(&configs).await;
+    let (clock, mut brokers) = manual_clock::start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Delay).await;
     put_topic(&configs[0], "tx", v2::MessageType::Transaction).await;
     put_topic(&configs[0], "n", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let client = Client::for_node(&configs[leader_index]);
-    let due = now_ms() + 10_000;
+    let due = clock.wall_ms().cast_signed() + 100_000;
     let (kept, to_recall) = (delayed("t", due), delayed("t", due));
     let handles = [store(&client, kept.clone()).await, store(&client, to_recall.clone()).await];
     let prepared = client.send(half("tx")).await;
@@ -70,11 +73,11 @@ async fn relocated_records_keep_their_handles_and_ids() {
     // One member is down while the others purge, so it has to catch up by snapshot.
     let lagging = (leader_index + 1) % 3;
     brokers.remove(lagging).kill().await;
-    fill(&client, &brokers, SEGMENT).await;
+    fill(&clock, &client, &brokers, SEGMENT).await;
     assert_eq!(store(&client, kept.clone()).await, handles[0], "a duplicate returns the original handle");
-    let restarted = join(&configs[lagging..=lagging]).await;
+    let restarted = manual_clock::join(&configs[lagging..=lagging], &clock).await;
     brokers.splice(lagging..lagging, restarted);
-    fill(&client, &brokers, 2 * SEGMENT).await;
+    fill(&clock, &client, &brokers, 2 * SEGMENT).await;
 
     let follower = Client { id: client.id.clone(), ..Client::for_node(&configs[lagging]) };
     for _ in 0..2 {
@@ -94,12 +97,12 @@ async fn relocated_records_keep_their_handles_and_ids() {
     for broker in brokers {
         broker.kill().await;
     }
-    let brokers = join(&configs).await;
-    wait_until("a leader is elected", async || leader(&brokers).is_some()).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let brokers = manual_clock::join(&configs, &clock).await;
+    let leader_index = wait_for_leader(&brokers).await;
     let client = Client { id: client.id.clone(), ..Client::for_node(&configs[leader_index]) };
     assert!(visible_entries(&configs[leader_index], "t").await.is_empty(), "not visible before its due time");
     assert_eq!(store(&client, kept.clone()).await, handles[0], "a duplicate after the restart");
+    clock.set_wall(due.cast_unsigned() + 500);
     wait_until("the message is visible", async || {
         !visible_entries(&configs[leader_index], "t").await.is_empty()
     })

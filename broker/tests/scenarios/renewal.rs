@@ -2,16 +2,18 @@
 //! whose response was lost is soon redelivered.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mq_broker::Config;
 use mq_broker::config::ConsumeSection;
 use mq_protocol::v2;
+use mq_runtime::clock::ManualClock;
 use tokio_util::sync::CancellationToken;
 
+use crate::manual_clock;
 use crate::support::{
-    Client, OK, attempt, cluster, code, leader, message, put_group, put_topic, receive, resource, start,
-    wait_until,
+    Client, OK, attempt, cluster, code, leader, message, put_group, put_topic, receive, resource,
+    wait_for_leader, wait_until,
 };
 
 /// Returns a push consumer with a fixed client id and its own connection to the given node.
@@ -42,11 +44,20 @@ fn start_heartbeats(configs: &[Config]) -> CancellationToken {
 }
 
 /// Returns the (body, attempt) pairs that another consumer of the group receives within the given time.
-async fn received_by_others(config: &Config, within: Duration) -> BTreeSet<(Vec<u8>, i32)> {
-    let (client, deadline) = (Client::for_node(config), Instant::now() + within);
+///
+/// Each step of the clock waits for a write and a poll, so leases do not expire while the broker is stalled.
+async fn received_by_others(
+    clock: &ManualClock,
+    config: &Config,
+    within: Duration,
+) -> BTreeSet<(Vec<u8>, i32)> {
+    const STEP_MS: u64 = 200;
+    let client = Client::for_node(config);
     let mut got = BTreeSet::new();
-    while Instant::now() < deadline {
-        let (_, messages) = client.receive(receive("g", "t", 300)).await;
+    for _ in 0..within.as_millis() / u128::from(STEP_MS) {
+        client.store(message("pace", "step")).await;
+        clock.advance(STEP_MS);
+        let (_, messages) = client.receive(receive("g", "t", 150)).await;
         for message in messages {
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
             got.insert((message.body.to_vec(), attempt(&message)));
@@ -73,7 +84,8 @@ async fn consumer_outside_the_broker_group_gets_fifo_assignments_and_renewals() 
     let dir = tempfile::tempdir().expect("a directory");
     let mut configs = crate::mock_name_server::two_nodes_apart(dir.path()).await;
     configs.iter_mut().for_each(|config| config.consume = short_leases());
-    let mut brokers = start(&configs).await;
+    let (clock, mut brokers) = manual_clock::start(&configs).await;
+    put_topic(&configs[0], "pace", v2::MessageType::Normal).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     crate::support::put_ordered_group(&configs[0], "g").await;
     let (outside, heartbeats) = (push(&configs[1]), start_heartbeats(&configs[1..]));
@@ -87,7 +99,7 @@ async fn consumer_outside_the_broker_group_gets_fifo_assignments_and_renewals() 
     assert_eq!(assigned.get_ref().assignments.len(), 4, "an ordered group gets each queue");
     let (_, got) = outside.receive(renewing()).await;
     assert_eq!(
-        received_by_others(&configs[0], Duration::from_secs(6)).await,
+        received_by_others(&clock, &configs[0], Duration::from_secs(6)).await,
         BTreeSet::new(),
         "three lease periods"
     );
@@ -108,10 +120,11 @@ async fn held_deliveries_are_renewed_and_lost_ones_redelivered_across_failover()
     for config in &mut configs {
         config.consume = short_leases();
     }
-    let mut brokers = start(&configs).await;
+    let (clock, mut brokers) = manual_clock::start(&configs).await;
+    put_topic(&configs[0], "pace", v2::MessageType::Normal).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     put_group(&configs[0], "g").await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let nodes = [leader_index, (leader_index + 1) % 3];
     let heartbeats = start_heartbeats(&configs);
     let producer = Client::for_node(&configs[0]);
@@ -131,14 +144,14 @@ async fn held_deliveries_are_renewed_and_lost_ones_redelivered_across_failover()
         lost.insert((format!("lost {node}").into_bytes(), 2));
     }
     assert_eq!(
-        received_by_others(&configs[leader_index], Duration::from_secs(5)).await,
+        received_by_others(&clock, &configs[leader_index], Duration::from_secs(5)).await,
         lost,
         "2.5 lease periods"
     );
     brokers.remove(leader_index).kill().await;
     wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     let next = nodes[1];
-    assert_eq!(received_by_others(&configs[next], Duration::from_secs(5)).await, BTreeSet::new());
+    assert_eq!(received_by_others(&clock, &configs[next], Duration::from_secs(5)).await, BTreeSet::new());
     let done = &held[1].1[0];
     assert_eq!(
         code(&push(&configs[next]).ack("g", done).await.status),
@@ -146,7 +159,7 @@ async fn held_deliveries_are_renewed_and_lost_ones_redelivered_across_failover()
         "the original handle is still valid"
     );
     heartbeats.cancel();
-    let redelivered = received_by_others(&configs[next], Duration::from_secs(6)).await;
+    let redelivered = received_by_others(&clock, &configs[next], Duration::from_secs(6)).await;
     assert_eq!(redelivered, BTreeSet::from([(format!("held {leader_index}").into_bytes(), 2)]));
     crate::support::stop(brokers).await;
 }

@@ -10,10 +10,13 @@ use mq_protocol::cluster::{
     ResetOffsetResponse,
 };
 use mq_protocol::v2;
+use mq_timing::DEADLINE;
 
 use crate::pop::{bodies, grouped, put};
+use crate::receiving::LONG_POLL_MS;
 use crate::support::{
-    Client, OK, admin, cluster, code, leader, make_leader, message, put_group, put_topic, receive, start,
+    Client, OK, admin, cluster, code, make_leader, message, put_group, put_topic, receive_and_hold, start,
+    wait_for_leader,
 };
 
 /// Resets the offsets of group `g` on topic `t`, after applying `change` to the request.
@@ -38,7 +41,7 @@ pub fn to_time(ms: u64) -> impl FnOnce(&mut ResetOffsetRequest) {
 pub async fn drain_topic(client: &Client, group: &str, topic: &str) -> Vec<String> {
     let mut got = Vec::new();
     loop {
-        let (status, messages) = client.receive(receive(group, topic, 700)).await;
+        let (status, messages) = client.receive(receive_and_hold(group, topic, 300)).await;
         if status == 40_401 {
             return got;
         }
@@ -91,7 +94,7 @@ async fn reset_by_time_redelivers_from_that_time_and_invalidates_old_handles() {
     let mut held = Vec::new();
     let mut acked = 0;
     while acked + held.len() < 100 {
-        let (status, messages) = client.receive(receive("g", "t", 2_000)).await;
+        let (status, messages) = client.receive(receive_and_hold("g", "t", 2_000)).await;
         assert_eq!(status, OK);
         for message in messages {
             if held.len() < 10 {
@@ -103,10 +106,10 @@ async fn reset_by_time_redelivers_from_that_time_and_invalidates_old_handles() {
         }
     }
     // A consumer long-polls at one follower while the reset goes through the other.
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let (one, other) = (&configs[(leader_index + 1) % 3], &configs[(leader_index + 2) % 3]);
-    let waiter = Client { timeout: Duration::from_secs(9), ..Client::for_node(one) };
-    let waiting = waiter.receive(receive("g", "t", 6_000));
+    let waiter = Client { timeout: DEADLINE, ..Client::for_node(one) };
+    let waiting = waiter.receive(receive_and_hold("g", "t", LONG_POLL_MS));
     let resetting = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         reset(other, to_time(0)).await
@@ -168,9 +171,9 @@ async fn reset_unlocks_an_ordered_group_and_unordered_fifo_reads_are_reported() 
     for number in 0..5 {
         client.store(grouped("f", "only", &number.to_string())).await;
     }
-    let (_, first) = client.receive(receive("o", "f", 1_000)).await;
+    let (_, first) = client.receive(receive_and_hold("o", "f", 1_000)).await;
     assert_eq!(code(&client.ack("o", &first[0]).await.status), OK);
-    let (_, held) = client.receive(receive("o", "f", 1_000)).await;
+    let (_, held) = client.receive(receive_and_hold("o", "f", 1_000)).await;
     assert_eq!(bodies(&held), ["1"]);
     let rewind_fifo = |request: &mut ResetOffsetRequest| {
         (request.topic, request.subscription_group) = ("f".into(), "o".into());
@@ -188,7 +191,7 @@ async fn reset_unlocks_an_ordered_group_and_unordered_fifo_reads_are_reported() 
     client.store(message("t", "x")).await;
     drain_topic(&client, "g", "t").await;
     assert_eq!((unordered_topics("o").await, unordered_topics("g").await), (vec![], vec![]));
-    client.receive(receive("g", "f", 300)).await;
+    client.receive(receive_and_hold("g", "f", 300)).await;
     assert_eq!(unordered_topics("g").await, ["f"], "it reads a FIFO topic without order");
     put(&config, ordered(false)).await;
     assert_eq!(unordered_topics("o").await, ["f"]);

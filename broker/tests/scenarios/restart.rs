@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Client, OK, attempt, code, dev_config, digests, handle, message, put_group, put_topic, receive, resource,
-    start,
+    Client, OK, attempt, code, dev_config, digests, handle, message, put_group, put_topic, receive_and_hold,
+    resource, start,
 };
 use futures::StreamExt;
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::{DigestPart, PutTopicRequest, QueueOffsetsRequest};
 use mq_protocol::v2;
+use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 
 /// Returns the node's digests, except for the log, which gains a blank entry in each new term.
 pub async fn state(config: &Config) -> BTreeMap<String, DigestPart> {
@@ -67,7 +68,7 @@ async fn restart_after_each_kind_of_request_preserves_state() {
     assert_eq!((code(&response.status), response.entries.len()), (OK, 2));
     check_restart(&mut broker, &config, "a batch").await;
 
-    let (_, got) = client.receive(receive("g", "t", 500)).await;
+    let (_, got) = client.receive(receive_and_hold("g", "t", 500)).await;
     assert!(!got.is_empty());
     check_restart(&mut broker, &config, "a receive").await;
     let changed = client.change("g", &got[0], &handle(&got[0]), 3_600).await;
@@ -82,7 +83,7 @@ async fn restart_after_each_kind_of_request_preserves_state() {
 
     // When a client with auto-renewed deliveries terminates, they are redelivered within 5 s.
     client.store(message("t", "renewed")).await;
-    let mut renewing = receive("push", "t", 500);
+    let mut renewing = receive_and_hold("push", "t", 500);
     (renewing.auto_renew, renewing.invisible_duration) = (true, None);
     let (_, received) = client.receive(renewing).await;
     assert!(!received.is_empty());
@@ -92,17 +93,18 @@ async fn restart_after_each_kind_of_request_preserves_state() {
     assert_eq!(code(&response.into_inner().status), OK);
     check_restart(&mut broker, &config, "a client termination").await;
     let mut long_poller = client.clone();
-    long_poller.timeout = std::time::Duration::from_secs(8);
-    let (status, redelivered) = long_poller.receive(receive("push", "t", 5_000)).await;
+    long_poller.timeout = DEADLINE;
+    let (status, redelivered) = long_poller.receive(receive_and_hold("push", "t", 5_000)).await;
     assert_eq!((status, redelivered.first().map(attempt)), (OK, Some(2)));
     broker.remove(0).stop().await;
 }
 
-/// Covers the startup cost that is independent of log size. The store crate tests the rest.
+/// Covers the startup cost that is independent of log size. The store crate tests the rest. Without speed
+/// bounds, it is scaled down to 512 queues.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_ten_thousand_queues_restarts_within_seconds() {
-    const TOPICS: usize = 1_250;
     const QUEUES: usize = 8;
+    let topics: usize = if speed_bounds() { 1_250 } else { 64 };
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let config = dev_config(dir.path());
@@ -123,7 +125,7 @@ async fn node_with_ten_thousand_queues_restarts_within_seconds() {
             assert_eq!(code(&stored.status), OK, "{:?}", stored.status);
         }
     };
-    futures::stream::iter(0..TOPICS).map(fill).buffer_unordered(32).collect::<Vec<()>>().await;
+    futures::stream::iter(0..topics).map(fill).buffer_unordered(32).collect::<Vec<()>>().await;
     broker.kill().await;
     let restart = async || {
         let start_time = Instant::now();
@@ -135,11 +137,11 @@ async fn node_with_ten_thousand_queues_restarts_within_seconds() {
     // After a clean stop, the newest checkpoint covers all queues.
     broker.stop().await;
     let (broker, stopped) = restart().await;
-    let queues = TOPICS * QUEUES;
+    let queues = topics * QUEUES;
     println!("{queues} queues: first send acknowledged {killed:?} after a kill, {stopped:?} after a stop");
-    assert!(killed < Duration::from_secs(10), "{killed:?}");
-    assert!(stopped < Duration::from_secs(10), "{stopped:?}");
-    for number in [0, 7, TOPICS - 1] {
+    assert!(killed < speed_bound(Duration::from_secs(10)), "{killed:?}");
+    assert!(stopped < speed_bound(Duration::from_secs(10)), "{stopped:?}");
+    for number in [0, 7, topics - 1] {
         let request = QueueOffsetsRequest { topic: format!("t{number}"), ..Default::default() };
         let offsets = admin.clone().queue_offsets(request).await.expect("a response").into_inner();
         let ends: Vec<u64> =

@@ -12,7 +12,7 @@ use mq_protocol::v2::TransactionResolution::{Commit, Rollback};
 use crate::pop::{bodies, forward, grouped, named_queue, put};
 use crate::restart::state;
 use crate::support::{
-    Client, OK, admin, code, dev_config, message, put_group, put_topic, receive, resource, start,
+    Client, OK, admin, code, dev_config, message, put_group, put_topic, receive_and_hold, resource, start,
 };
 
 /// A node that is killed and restarted after each step.
@@ -88,7 +88,7 @@ async fn transactions(node: &mut Node, client: &Client) {
         node.check_restart("the end of a transaction").await;
         assert_eq!((end(resolution).await, end(other).await), (OK, 40_008), "the first resolution wins");
     }
-    let (_, visible) = client.receive(receive("g", "x", 500)).await;
+    let (_, visible) = client.receive(receive_and_hold("g", "x", 500)).await;
     assert_eq!(visible.len(), 1, "the committed one");
 }
 
@@ -114,9 +114,9 @@ async fn fifo_and_dead_letters(node: &mut Node, client: &Client) {
         assert_eq!(forward(client, "o", &same[0]).await, OK, "{step}");
         node.check_restart(step).await;
     }
-    let (_, dead) = client.receive(receive("g", "%DLQ%o", 500)).await;
+    let (_, dead) = client.receive(receive_and_hold("g", "%DLQ%o", 500)).await;
     assert_eq!(bodies(&dead), ["1"]);
-    let (_, next) = client.receive(receive("o", "f", 500)).await;
+    let (_, next) = client.receive(receive_and_hold("o", "f", 500)).await;
     assert_eq!(bodies(&next), ["2"]);
 }
 
@@ -140,7 +140,7 @@ async fn offsets(node: &mut Node, client: &Client) {
     let (reset_code, _) = crate::reset::reset(&node.config, crate::reset::to_time(u64::MAX)).await;
     assert_eq!(reset_code, OK);
     node.check_restart("a reset by time").await;
-    assert_eq!(client.receive(receive("g", "t", 300)).await.0, 40_401);
+    assert_eq!(client.receive(receive_and_hold("g", "t", 300)).await.0, 40_401);
 }
 
 async fn settings(node: &mut Node) {

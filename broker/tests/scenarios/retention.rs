@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::{
-    Client, OK, admin, cluster, code, digests, join, leader, message, put_group, put_topic, receive, start,
-    wait_until,
+    Client, OK, admin, cluster, code, digests, join, leader, message, put_group, put_topic, receive_and_hold,
+    start, wait_for_leader, wait_until,
 };
 use mq_broker::config::Config;
 use mq_broker::{Broker, Config as Settings};
@@ -48,6 +48,7 @@ async fn clean_until_purged(config: &Config) -> DeleteExpiredCommitLogResponse {
     let mut result = DeleteExpiredCommitLogResponse::default();
     wait_until("segments are purged", async || {
         result = clean(config).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
         result.segments > 0
     })
     .await;
@@ -83,7 +84,7 @@ async fn slow_consumer_resumes_at_the_oldest_remaining_message() {
     put_group(&configs[0], "g").await;
     let client = Client::for_node(&configs[0]);
     fill(&client, 0).await;
-    let mut one = receive("g", "t", 1_000);
+    let mut one = receive_and_hold("g", "t", 1_000);
     one.batch_size = 1;
     let (_, held) = client.receive(one).await;
     assert_eq!(number(&held[0]), 0);
@@ -109,7 +110,7 @@ async fn slow_consumer_resumes_at_the_oldest_remaining_message() {
     assert_eq!(code(&response.status), OK, "{:?}", response.status);
     let mut got = BTreeSet::new();
     while got.len() < 24 - removed as usize {
-        let (status, messages) = client.receive(receive("g", "t", 1_000)).await;
+        let (status, messages) = client.receive(receive_and_hold("g", "t", 1_000)).await;
         assert_eq!(status, OK, "{} of {} received", got.len(), 24 - removed);
         for message in messages {
             assert_eq!(code(&client.ack("g", &message).await.status), OK);
@@ -137,7 +138,7 @@ async fn all_members_retain_the_same_messages_across_leader_changes() {
     let mut next = 0;
     let mut bound = 0;
     for round in 0..3 {
-        let leader_index = leader(&brokers).expect("a leader");
+        let leader_index = wait_for_leader(&brokers).await;
         let client = Client::for_node(&configs[(leader_index + 1) % 3]);
         fill(&client, next).await;
         next += 24;
@@ -155,7 +156,7 @@ async fn all_members_retain_the_same_messages_across_leader_changes() {
             })
             .await;
         }
-        let (status, messages) = client.receive(receive("g", "t", 1_000)).await;
+        let (status, messages) = client.receive(receive_and_hold("g", "t", 1_000)).await;
         assert_eq!(status, OK);
         let oldest = messages.iter().map(number).min().expect("some");
         assert!(oldest >= next.saturating_sub(48) && oldest < next, "received purged message {oldest}");
@@ -188,7 +189,7 @@ async fn unacked_messages_and_idle_groups_do_not_pin_the_log() {
     put_group(&configs[0], "idle").await;
     let client = Client::for_node(&configs[0]);
     fill(&client, 0).await;
-    assert_eq!(client.receive(receive("g", "t", 1_000)).await.0, OK, "received but never acked");
+    assert_eq!(client.receive(receive_and_hold("g", "t", 1_000)).await.0, OK, "received but never acked");
     let group = brokers[0].groups().only().expect("one group").clone();
     let log_bytes = || group.raft.status().log_end.0 - group.raft.status().log_start.0;
     for round in 1..8 {

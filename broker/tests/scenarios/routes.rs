@@ -4,8 +4,12 @@ use std::time::{Duration, Instant};
 
 use mq_broker::Config;
 use mq_protocol::v2;
+use mq_timing::speed_bound;
 
-use crate::support::{Client, OK, code, leader, put_group, put_topic, resource, wait_until};
+use crate::support::{
+    Client, OK, code, put_group, put_topic, resource, stable_leader, started_with, wait_for_leader,
+    wait_until,
+};
 
 fn addresses(queue: &v2::MessageQueue) -> Vec<String> {
     let endpoints = queue.broker.as_ref().and_then(|broker| broker.endpoints.as_ref()).expect("endpoints");
@@ -75,12 +79,12 @@ async fn route_addresses(config: &Config, language: (&'static str, &str), access
 /// Otherwise clients get the access point they used.
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_point_to_the_leader_before_and_after_failover() {
-    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let (_env, configs, mut brokers) = started_with(3, stable_leader).await;
     for (topic, message_type) in TYPES {
         put_topic(&configs[0], topic, message_type).await;
     }
     put_group(&configs[0], "g").await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     check_routes_on_every_node(&configs, leader_index).await;
 
     let mut leader_first: Vec<String> = configs.iter().map(|config| config.client_listen.clone()).collect();
@@ -104,8 +108,7 @@ async fn routes_point_to_the_leader_before_and_after_failover() {
     let killed = Instant::now();
     let survivors: Vec<_> =
         (0..3).filter(|index| *index != leader_index).map(|index| configs[index].clone()).collect();
-    wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
-    let next = leader(&brokers).expect("a leader");
+    let next = wait_for_leader(&brokers).await;
     for config in &survivors {
         wait_until("a survivor names the next leader", async || {
             let route = Client::for_node(config).route("normal").await;
@@ -118,6 +121,6 @@ async fn routes_point_to_the_leader_before_and_after_failover() {
         })
         .await;
     }
-    assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
+    assert!(killed.elapsed() < speed_bound(Duration::from_secs(10)), "{:?}", killed.elapsed());
     crate::support::stop(brokers).await;
 }

@@ -8,8 +8,8 @@ use mq_protocol::v2;
 
 use crate::pop::{bodies, grouped};
 use crate::support::{
-    Client, OK, admin, cluster, code, message, put_group, put_ordered_group, put_topic, receive, start,
-    started, stop,
+    Client, OK, admin, cluster, code, message, put_group, put_ordered_group, put_topic, receive_and_hold,
+    start, started, stop,
 };
 
 pub fn system(message: &mut v2::Message) -> &mut v2::SystemProperties {
@@ -77,7 +77,7 @@ async fn send_returns_an_entry_per_message_and_keeps_opaque_bodies() {
     let mut gzip = message("t", compressed);
     system(&mut gzip).body_encoding = v2::Encoding::Gzip as i32;
     plain.store(gzip).await;
-    let (_, got) = plain.receive(receive("g", "t", 1_000)).await;
+    let (_, got) = plain.receive(receive_and_hold("g", "t", 1_000)).await;
     assert_eq!(bodies(&got[..6]), ["0", "1", "2", "3", "4", "5"]);
     let last = got[6].system_properties.clone().unwrap_or_default();
     assert_eq!((got[6].body.as_ref(), last.body_encoding), (compressed, v2::Encoding::Gzip as i32));
@@ -115,7 +115,7 @@ async fn a_batch_keeps_the_order_of_its_message_groups() {
 
     let mut order: BTreeMap<String, Vec<String>> = BTreeMap::new();
     while order.values().map(Vec::len).sum::<usize>() < 64 {
-        let (status, messages) = client.receive(receive("o", "f", 2_000)).await;
+        let (status, messages) = client.receive(receive_and_hold("o", "f", 2_000)).await;
         assert_eq!(status, OK, "{order:?}");
         for message in messages {
             let group = message.system_properties.clone().unwrap_or_default().message_group;
@@ -165,7 +165,7 @@ async fn body_size_limit_follows_the_setting() {
         // A message near 4 MiB is delivered alone.
         let sizes = [limit as usize - 1, limit as usize, 1];
         for expected in sizes.chunks(if limit == 4 << 20 { 1 } else { 3 }) {
-            let (_, got) = client.receive(receive("g", "t", 2_000)).await;
+            let (_, got) = client.receive(receive_and_hold("g", "t", 2_000)).await;
             assert_eq!(got.iter().map(|message| message.body.len()).collect::<Vec<_>>(), expected);
         }
         crate::support::stop(brokers).await;

@@ -1,27 +1,32 @@
 //! Uses `BrokerService` directly, as a front end of any protocol would.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use mq_broker::model::{
     AckRequest, ClientInfo, Forwarding, Message, MessageType, Outcome, PopRequest, RequestContext,
     SendRequest, resource,
 };
 use mq_protocol::message::Record;
+use mq_timing::DEADLINE;
 
-use crate::support::{leader, put_group, put_topic, started, stop};
+use crate::manual_clock;
+use crate::support::{cluster, put_group, put_topic, stable_leader, stop, wait_for_leader};
 
 fn context(address: SocketAddr) -> RequestContext {
     let client = ClientInfo { id: "client".into(), address: Some(address), ..ClientInfo::default() };
-    RequestContext::new(client, Some(Duration::from_secs(30)))
+    RequestContext::new(client, Some(DEADLINE))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_sends_pops_and_acks() {
-    let (_directory, configs, brokers) = started(3).await;
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut configs = cluster(dir.path(), 3);
+    configs.iter_mut().for_each(stable_leader);
+    let (clock, brokers) = manual_clock::start(&configs).await;
     put_topic(&configs[0], "orders", MessageType::Normal).await;
     put_group(&configs[0], "billing").await;
-    let leader = leader(&brokers).expect("a leader");
+    let leader = wait_for_leader(&brokers).await;
     let service = brokers[(leader + 1) % 3].service();
     let (topic, group, address) =
         (resource("", "orders"), resource("", "billing"), ([192, 0, 2, 7], 4_321).into());
@@ -64,7 +69,8 @@ async fn follower_sends_pops_and_acks() {
     assert_eq!(rejected.outcome, Outcome::NoLeader);
     let acked = service.ack(&context(address), ack).await.expect("acked");
     assert!(matches!(acked[..], [Ok(()), Err(_)]), "{acked:?}");
-    let after_invisible_duration = PopRequest { poll_ms: Some(11_000), ..pop };
+    clock.advance(11_000);
+    let after_invisible_duration = PopRequest { poll_ms: Some(100), ..pop };
     assert_eq!(service.pop(&context(address), after_invisible_duration).await.expect("polled"), []);
     stop(brokers).await;
 }

@@ -2,14 +2,15 @@
 
 use futures::StreamExt as _;
 use mq_protocol::v2;
+use mq_timing::DEADLINE;
 
-use crate::support::{Client, leader, message, put_group, put_topic, resource, started, stop};
+use crate::support::{Client, message, put_group, put_topic, resource, started, stop, wait_for_leader};
 
 /// All requests that a follower forwards share one connection to the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_do_not_block_other_forwarded_requests() {
     let (_env, configs, brokers) = started(3).await;
-    let follower = &configs[(leader(&brokers).expect("a leader") + 1) % 3];
+    let follower = &configs[(wait_for_leader(&brokers).await + 1) % 3];
     crate::sending::one_queue(follower, "large", v2::MessageType::Normal).await;
     put_topic(follower, "t", v2::MessageType::Normal).await;
     put_group(follower, "g").await;
@@ -24,7 +25,7 @@ async fn unread_responses_do_not_block_other_forwarded_requests() {
             message_queue: Some(v2::MessageQueue { topic: resource("large"), ..Default::default() }),
             ..Default::default()
         };
-        let mut slow = Client { timeout: std::time::Duration::from_secs(20), ..Client::for_node(follower) };
+        let mut slow = Client { timeout: DEADLINE, ..Client::for_node(follower) };
         let request = slow.request(pull);
         unread.push(slow.stub.pull_message(request).await.expect("a response").into_inner());
     }

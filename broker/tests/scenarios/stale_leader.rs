@@ -1,10 +1,10 @@
 //! A partitioned leader that does not know that the others have elected a new one.
 
-use std::time::Duration;
-
 use crate::pop::named_queue;
+use crate::receiving::{receive_status, without_deadline};
 use crate::support::{
-    Client, OK, admin, code, leader, message, put_group, put_topic, receive, resource, wait_until,
+    Client, OK, admin, code, default_waits, message, put_group, put_topic, receive_and_hold, resource,
+    started_with, wait_for_leader, wait_until,
 };
 use mq_broker::Config;
 use mq_protocol::cluster::{PutTopicRequest, QueueOffsetsRequest};
@@ -21,12 +21,17 @@ async fn pull(client: &Client, offset: i64) -> i32 {
         long_polling_timeout: Some(prost_types::Duration { seconds: 0, nanos: 100_000_000 }),
         ..Default::default()
     };
-    let stream = client.stub.clone().pull_message(client.request(request)).await;
+    let stream = client.stub.clone().pull_message(without_deadline(client, request)).await;
     let first = stream.expect("a response").into_inner().message().await.expect("a stream").expect("an item");
     match first.content {
         Some(Content::Status(status)) => status.code,
         other => panic!("the first item is {other:?}"),
     }
+}
+
+async fn route_of(client: &Client, topic: &str) -> i32 {
+    let request = without_deadline(client, v2::QueryRouteRequest { topic: resource(topic), endpoints: None });
+    code(&client.stub.clone().query_route(request).await.expect("a response").into_inner().status)
 }
 
 async fn offset_of(client: &Client, group: &str) -> i32 {
@@ -36,8 +41,7 @@ async fn offset_of(client: &Client, group: &str) -> i32 {
 }
 
 async fn queues_of(config: &Config, topic: &str) -> i32 {
-    let mut request = tonic::Request::new(QueueOffsetsRequest { topic: topic.into(), ..Default::default() });
-    request.set_timeout(Duration::from_secs(2));
+    let request = QueueOffsetsRequest { topic: topic.into(), ..Default::default() };
     let response = admin(config).queue_offsets(request).await.expect("a response").into_inner();
     response.result.map_or(0, |result| result.code)
 }
@@ -46,14 +50,13 @@ async fn queues_of(config: &Config, topic: &str) -> i32 {
 /// resource, and clients act on the response (a pull would rewind and redeliver).
 #[tokio::test(flavor = "multi_thread")]
 async fn deposed_leader_never_reports_not_found() {
-    let (_env, configs, brokers) = crate::support::started(3).await;
+    let (_env, configs, brokers) = started_with(3, default_waits).await;
     let topic = PutTopicRequest { name: "t".into(), queues: Some(1), ..Default::default() };
     assert_eq!(admin(&configs[0]).put_topic(topic).await.expect("a response").into_inner().code, OK);
     put_group(&configs[0], "g").await;
-    let old = leader(&brokers).expect("a leader is elected");
+    let old = wait_for_leader(&brokers).await;
     let others: Vec<usize> = (0..3).filter(|index| *index != old).collect();
-    let mut stale = Client::for_node(&configs[old]);
-    stale.timeout = Duration::from_secs(2);
+    let stale = Client::for_node(&configs[old]);
     stale.store(message("t", "0")).await;
     assert_eq!(pull(&stale, 0).await, OK);
 
@@ -70,14 +73,14 @@ async fn deposed_leader_never_reports_not_found() {
     for number in 1..5 {
         client.store(message("t", number.to_string())).await;
     }
-    let (status, got) = client.receive(receive("late", "t", 500)).await;
+    let (status, got) = client.receive(receive_and_hold("late", "t", 500)).await;
     assert_eq!((status, got.len()), (OK, 5));
     assert!(is_leader(old), "the old leader must still consider itself the leader");
 
-    let (route, (topic_code, _), (group_code, _), pulled, offset, acked, queues) = tokio::join!(
-        stale.route("new"),
-        stale.receive(receive("g", "new", 100)),
-        stale.receive(receive("late", "t", 100)),
+    let (route, topic_code, group_code, pulled, offset, acked, queues) = tokio::join!(
+        route_of(&stale, "new"),
+        receive_status(&stale, receive_and_hold("g", "new", 100)),
+        receive_status(&stale, receive_and_hold("late", "t", 100)),
         pull(&stale, 4),
         offset_of(&stale, "late"),
         stale.ack("late", &got[0]),
@@ -85,7 +88,7 @@ async fn deposed_leader_never_reports_not_found() {
     );
     // 40401 only means "no new message right now".
     for (case, code) in [
-        ("a route", code(&route.status)),
+        ("a route", route),
         ("a receive from a topic", topic_code),
         ("a receive of a group", group_code),
         ("a pull", pulled),

@@ -6,6 +6,7 @@ use crate::support::{Client, OK, code, put_group, put_ordered_group, resource};
 use mq_protocol::v2;
 use mq_protocol::v2::settings::PubSub;
 use mq_protocol::v2::telemetry_command::Command;
+use mq_timing::speed_bound;
 use tokio_stream::wrappers::ReceiverStream;
 
 pub fn command(settings: v2::Settings) -> v2::TelemetryCommand {
@@ -55,6 +56,7 @@ async fn settings_are_completed_echoed_and_pushed_again() {
         pub_sub: Some(PubSub::Subscription(v2::Subscription { group: resource("g"), ..Default::default() })),
         ..v2::Settings::default()
     };
+    let start_time = tokio::time::Instant::now();
     sender.send(command(sent.clone())).await.expect("open");
     let mut got = settings_of(responses.message().await.expect("a stream").expect("a response"));
     assert_eq!((&got.client_type, &got.user_agent), (&sent.client_type, &sent.user_agent));
@@ -70,9 +72,9 @@ async fn settings_are_completed_echoed_and_pushed_again() {
     assert_eq!(subscription.long_polling_timeout, Some(prost_types::Duration { seconds: 20, nanos: 0 }));
 
     // The settings are pushed again after 1 s and 5 s and reflect the group's current configuration.
-    let start_time = tokio::time::Instant::now();
     for (at, within) in [(1, 1_800), (5, 5_800)] {
-        let pushed = tokio::time::timeout(Duration::from_millis(within), responses.message()).await;
+        let pushed =
+            tokio::time::timeout(speed_bound(Duration::from_millis(within)), responses.message()).await;
         assert_eq!(settings_of(pushed.expect("pushed").expect("a stream").expect("settings")), got);
         assert!(start_time.elapsed() > Duration::from_millis(at * 1_000 - 300));
         put_ordered_group(&configs[0], "g").await;

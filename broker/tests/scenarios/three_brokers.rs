@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Client, OK, code, digests, join, leader, message, put_group, put_topic, receive, wait_until,
+    Client, OK, code, digests, join, leader, message, put_group, put_topic, receive_and_hold,
+    wait_for_leader, wait_until,
 };
 use mq_protocol::v2;
+use mq_timing::speed_bound;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_messages_survive_leader_failure_and_all_nodes_serve() {
     let (_env, configs, mut brokers) = crate::support::started(3).await;
-    let old_leader = leader(&brokers).expect("a leader");
+    let old_leader = wait_for_leader(&brokers).await;
     let followers: Vec<_> = (0..3).filter(|index| *index != old_leader).collect();
 
     // A topic created through a follower is immediately routable on every node.
@@ -36,7 +38,7 @@ async fn acknowledged_messages_survive_leader_failure_and_all_nodes_serve() {
     }
 
     // This message is in flight when the leader dies. Its handle stays valid.
-    let mut one = receive("g", "t", 1_000);
+    let mut one = receive_and_hold("g", "t", 1_000);
     one.batch_size = 1;
     let (status, held) = Client::for_node(&configs[followers[1]]).receive(one).await;
     assert_eq!((status, held.len()), (OK, 1));
@@ -49,7 +51,7 @@ async fn acknowledged_messages_survive_leader_failure_and_all_nodes_serve() {
             // Retry the same message until it is acknowledged, as an official client does.
             let retried = message("t", format!("after {number}"));
             while code(&survivor.send(retried.clone()).await.status) != OK {
-                assert!(start_time.elapsed() < Duration::from_secs(15), "no send acknowledged for 15 s");
+                assert!(start_time.elapsed() < speed_bound(Duration::from_secs(15)), "sends do not resume");
             }
             sent.insert(format!("after {number}"));
         }
@@ -61,7 +63,7 @@ async fn acknowledged_messages_survive_leader_failure_and_all_nodes_serve() {
     let mut got = BTreeSet::from([acked]);
     let mut duplicates = 0;
     while got.len() < sent.len() {
-        let (status, messages) = survivor.receive(receive("g", "t", 1_000)).await;
+        let (status, messages) = survivor.receive(receive_and_hold("g", "t", 1_000)).await;
         assert_eq!(status, OK, "{} of {} received", got.len(), sent.len());
         for message in messages {
             assert_eq!(code(&survivor.ack("g", &message).await.status), OK);
@@ -70,7 +72,7 @@ async fn acknowledged_messages_survive_leader_failure_and_all_nodes_serve() {
     }
     assert_eq!(got, sent, "no lost or unexpected messages");
     assert_eq!(duplicates, 0, "retried sends are stored once");
-    assert_eq!(survivor.receive(receive("g", "t", 300)).await.0, 40_401);
+    assert_eq!(survivor.receive(receive_and_hold("g", "t", 300)).await.0, 40_401);
 
     // The killed node restarts and catches up to the same state.
     brokers.extend(join(&configs[old_leader..=old_leader]).await);

@@ -10,6 +10,7 @@ use mq_broker::{Broker, Config};
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_runtime::process::StartFailure;
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::{DEADLINE, speed_bound};
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -81,23 +82,22 @@ async fn an_unfinished_handshake_is_closed() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = dev_config(dir.path());
     let brokers = start(std::slice::from_ref(&config)).await;
+    let start_time = Instant::now();
     let mut invalid = TcpStream::connect(&config.client_listen).await.expect("connected");
     invalid.write_all(&[22, 3, 1, 0, 5, 1, 2, 3, 4, 5]).await.expect("sent");
     let mut stalled = TcpStream::connect(&config.client_listen).await.expect("connected");
     stalled.write_all(&[22, 3, 1, 2, 0]).await.expect("sent");
-    let start_time = Instant::now();
     let mut rest = Vec::new();
-    let limit = Duration::from_secs(10);
-    tokio::time::timeout(limit, invalid.read_to_end(&mut rest)).await.expect("closed").ok();
+    tokio::time::timeout(DEADLINE, invalid.read_to_end(&mut rest)).await.expect("closed").ok();
     assert!(
-        start_time.elapsed() < Duration::from_secs(2),
+        start_time.elapsed() < speed_bound(Duration::from_secs(2)),
         "an invalid handshake is closed immediately: {:?}",
         start_time.elapsed()
     );
     rest.clear();
-    tokio::time::timeout(limit, stalled.read_to_end(&mut rest)).await.expect("closed").ok();
+    tokio::time::timeout(DEADLINE, stalled.read_to_end(&mut rest)).await.expect("closed").ok();
     let waited = start_time.elapsed();
-    assert!((Duration::from_secs(4)..Duration::from_secs(9)).contains(&waited), "{waited:?}");
+    assert!((Duration::from_secs(4)..speed_bound(Duration::from_secs(9))).contains(&waited), "{waited:?}");
     crate::support::stop(brokers).await;
 }
 
@@ -132,7 +132,8 @@ async fn tls_required_has_no_fallback() {
     let mut plain = TcpStream::connect(&config.client_listen).await.expect("connected");
     plain.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("sent");
     let mut rest = Vec::new();
-    let closed = tokio::time::timeout(Duration::from_secs(2), plain.read_to_end(&mut rest)).await;
+    let closed =
+        tokio::time::timeout(speed_bound(Duration::from_secs(2)), plain.read_to_end(&mut rest)).await;
     closed.expect("closed at once").ok();
     assert!(rest.is_empty(), "expected no response bytes: {rest:?}");
     crate::support::stop(brokers).await;

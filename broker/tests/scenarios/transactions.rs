@@ -9,12 +9,13 @@ use mq_protocol::v2;
 use mq_protocol::v2::TransactionResolution::{Commit, Rollback};
 use mq_protocol::v2::settings::PubSub;
 use mq_protocol::v2::telemetry_command::Command;
+use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::support::{
     Client, OK, admin, cluster, code, leader, message, put_group, put_topic, receive, resource, start,
-    wait_until,
+    wait_for_leader, wait_until,
 };
 
 const INVALID_TRANSACTION: i32 = v2::Code::InvalidTransactionId as i32;
@@ -102,7 +103,7 @@ async fn producer_of(
 }
 
 async fn next_check(checks: &mut mpsc::Receiver<(Instant, String)>) -> (Instant, String) {
-    tokio::time::timeout(Duration::from_secs(5), checks.recv())
+    tokio::time::timeout(speed_bound(Duration::from_secs(5)), checks.recv())
         .await
         .expect("a check arrives in time")
         .expect("open")
@@ -126,7 +127,7 @@ async fn transaction_is_resolved_once_through_any_node_and_across_failover() {
     let mut brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
     put_group(&configs[0], "g").await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let survivors = [(leader_index + 1) % 3, (leader_index + 2) % 3];
     let (client, other) =
         (Client::for_node(&configs[leader_index]), Client::for_node(&configs[survivors[0]]));
@@ -156,10 +157,10 @@ async fn transaction_is_resolved_once_through_any_node_and_across_failover() {
 async fn any_connected_producer_is_checked_until_the_transaction_ends() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let configs = with_checks(cluster(dir.path(), 3), 800, 15);
+    let configs = with_checks(cluster(dir.path(), 3), 800, 1_000);
     let brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let client = Client::for_node(&configs[leader_index]);
     let start_time = Instant::now();
     let [id, ended] = [prepare(&client).await, prepare(&client).await];
@@ -169,14 +170,18 @@ async fn any_connected_producer_is_checked_until_the_transaction_ends() {
     let (first, checked) = next_check(&mut checks).await;
     assert!(first - start_time >= Duration::from_millis(800), "checked after {:?}", first - start_time);
     let (second, rechecked) = next_check(&mut checks).await;
-    assert!(second - first >= Duration::from_millis(250), "checked again after {:?}", second - first);
+    // A delay in reading the first check shortens the measured interval.
+    let earliest = if speed_bounds() { first } else { start_time + Duration::from_millis(800) };
+    assert!(second - earliest >= Duration::from_millis(250), "checked again after {:?}", second - earliest);
     assert_eq!((&checked, &rechecked), (&id, &id), "an ended transaction is not checked");
     assert_eq!(end(&client, &checked, Commit).await, OK);
     assert_eq!(visible_count(&configs[leader_index]).await, 1);
-    tokio::time::sleep(Duration::from_millis(400)).await;
-    while checks.try_recv().is_ok() {}
-    let more = tokio::time::timeout(Duration::from_secs(1), checks.recv()).await;
-    assert!(more.is_err(), "checked after the commit: {more:?}");
+    // Checks that were due before the commit may still be in transit.
+    let (due, mut received) = (1 + (start_time.elapsed().as_millis() - 800) / 250, 2);
+    while let Ok(more) = tokio::time::timeout(Duration::from_secs(1), checks.recv()).await {
+        received += 1;
+        assert!(received <= due, "checked after the commit: {more:?}");
+    }
     crate::support::stop(brokers).await;
 }
 
@@ -210,7 +215,7 @@ async fn assert_only_open_transactions_are_checked(count: usize, interval_ms: u6
     let resolution = |n: usize| if n.is_multiple_of(2) { Commit } else { Rollback };
     let ends = (0..).zip(ended).map(|(n, id)| end(&clients[(n + 1) % 3], id, resolution(n)));
     assert_eq!(futures::future::join_all(ends).await, vec![OK; count]);
-    let dead = leader(&brokers).expect("a leader");
+    let dead = wait_for_leader(&brokers).await;
     brokers.remove(dead).kill().await;
     wait_until("a new leader is elected", async || leader(&brokers).is_some()).await;
     // The delay before the first check, plus three check intervals.
@@ -220,6 +225,10 @@ async fn assert_only_open_transactions_are_checked(count: usize, interval_ms: u6
         let (deadline, mut checked) = (Instant::now() + listen, BTreeSet::new());
         while let Ok(Some((_, id))) = tokio::time::timeout_at(deadline.into(), checks.recv()).await {
             checked.insert(id);
+        }
+        while checked.len() < open.len() {
+            assert!(deadline.elapsed() < DEADLINE, "only {checked:?} are checked");
+            checked.insert(next_check(&mut checks).await.1);
         }
         checked
     };
@@ -231,7 +240,7 @@ async fn assert_only_open_transactions_are_checked(count: usize, interval_ms: u6
     let brokers = crate::support::join(&configs).await;
     wait_until("a leader is elected", async || leader(&brokers).is_some()).await;
     assert_eq!(checked_ids(&configs[0], Duration::from_millis(3 * interval_ms + 500)).await, all_open);
-    assert_eq!(visible_count(&configs[leader(&brokers).expect("a leader")]).await, count.div_ceil(2) as u64);
+    assert_eq!(visible_count(&configs[wait_for_leader(&brokers).await]).await, count.div_ceil(2) as u64);
     crate::support::stop(brokers).await;
 }
 
@@ -320,7 +329,11 @@ async fn half_messages_without_a_producer_write_nothing() {
     while !open.is_empty() {
         let (at, id) = next_check(&mut checks).await;
         open.remove(&id);
-        assert!(at - connected < Duration::from_secs(4), "{} transactions are still unchecked", open.len());
+        assert!(
+            at - connected < speed_bound(Duration::from_secs(4)),
+            "{} transactions are still unchecked",
+            open.len()
+        );
     }
     crate::support::stop(brokers).await;
 }
@@ -330,7 +343,7 @@ async fn half_messages_without_a_producer_write_nothing() {
 async fn producer_outside_the_broker_group_is_checked() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let configs = with_checks(crate::mock_name_server::two_nodes_apart(dir.path()).await, 300, 15);
+    let configs = with_checks(crate::mock_name_server::two_nodes_apart(dir.path()).await, 300, 1_000);
     let mut brokers = Vec::new();
     for config in &configs {
         brokers.extend(start(std::slice::from_ref(config)).await);
@@ -355,7 +368,7 @@ async fn sender_is_checked_first_and_the_other_producers_in_rotation() {
     configs.iter_mut().for_each(|config| config.limits.transaction_check_interval_ms = 1_000);
     let brokers: Vec<Broker> = start(&configs).await;
     put_topic(&configs[0], "t", v2::MessageType::Transaction).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     let [at_leader, at_follower, at_other] = [0, 1, 2].map(|step| &configs[(leader_index + step) % 3]);
     let (_silent, mut silent_checks) = producer(at_leader).await;
     let (_sender, mut sender_checks) = producer(at_follower).await;

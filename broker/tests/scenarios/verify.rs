@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use crate::support::{
-    Client, OK, cluster, code, digests, leader, message, put_group, put_topic, receive, start, test_permit,
-    wait_until,
+    Client, OK, cluster, code, digests, message, put_group, put_topic, receive, start, test_permit,
+    wait_for_leader, wait_until,
 };
 use mq_protocol::v2;
+use mq_timing::DEADLINE;
 
 /// Sends, receives and acks until `stop` is set, counting stored messages in `stored`.
 async fn work(client: Client, stop: Arc<AtomicBool>, stored: Arc<AtomicU64>, number: u64) {
@@ -37,7 +37,7 @@ async fn digests_match_at_every_mark_under_load() {
     let dir = tempfile::tempdir().expect("a directory");
     let configs = cluster(dir.path(), 3);
     let brokers = start(&configs).await;
-    let leader_index = leader(&brokers).expect("a leader");
+    let leader_index = wait_for_leader(&brokers).await;
     put_topic(&configs[leader_index], "t", v2::MessageType::Normal).await;
     put_group(&configs[leader_index], "g").await;
     let (stop, stored) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -45,7 +45,7 @@ async fn digests_match_at_every_mark_under_load() {
         .map(|number| {
             let mut client = Client::for_node(&configs[number % 3]);
             client.id = format!("verify@{number}");
-            client.timeout = Duration::from_secs(5);
+            client.timeout = DEADLINE;
             let work = work(client, Arc::clone(&stop), Arc::clone(&stored), number as u64);
             mq_runtime::tasks::spawn("a client of the test", work)
         })

@@ -13,11 +13,11 @@ use mq_protocol::cluster::{
     AclAction, AclChange, AclRule, AclTable, ChangeAclRequest, GetAclTableRequest, ListKvRequest,
     ListUsersRequest, Secret,
 };
+use mq_timing::DEADLINE;
 use tonic::transport::Channel;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, with_deadline};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 pub const OK: i32 = 20_000;
 
 pub fn of(user: &str, change: Change) -> AclChange {
@@ -55,13 +55,13 @@ pub async fn change(channel: &Channel, id: &str, changes: &[AclChange]) -> ((i32
     let request = ChangeAclRequest { changes: changes.to_vec(), request_id: id.to_owned().into() };
     let started = Instant::now();
     loop {
-        let response = AclAdminClient::new(channel.clone()).change_acl(request.clone()).await;
+        let response = AclAdminClient::new(channel.clone()).change_acl(with_deadline(request.clone())).await;
         let response = response.expect("a response").into_inner();
         let result = response.result.expect("a result");
         if !matches!(result.code, 42_900 | 50_002 | 50_400) {
             return ((result.code, result.changed, response.revision), result.message);
         }
-        assert!(started.elapsed() < TIMEOUT, "{result:?}");
+        assert!(started.elapsed() < DEADLINE, "{result:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -73,7 +73,7 @@ pub async fn list(channel: &Channel, name: &str) -> Result<AclTable, i32> {
             AclAdminClient::new(channel.clone()).list_users(ListUsersRequest { name: name.into() }).await;
         let response = response.expect("a response").into_inner();
         match response.result.expect("a result").code {
-            50_002 => assert!(started.elapsed() < TIMEOUT, "no quorum"),
+            50_002 => assert!(started.elapsed() < DEADLINE, "no quorum"),
             code => return response.table.ok_or(code),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -199,7 +199,7 @@ async fn snapshot_carries_users_and_the_last_request_ids() {
     let is_purged = |n| !cluster.data(n).join(format!("name/commitlog/{:020}", 0)).exists();
     let started = Instant::now();
     while !cluster.running().into_iter().all(is_purged) {
-        assert!(started.elapsed() < TIMEOUT, "the log was never purged");
+        assert!(started.elapsed() < DEADLINE, "the log was never purged");
         change(channel, "", &padding).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

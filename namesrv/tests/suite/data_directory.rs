@@ -5,14 +5,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cluster::{deps, free_ports, full, keep_alive};
+use crate::cluster::{deps, free_ports, full, keep_alive, with_deadline};
 use bytes::Bytes;
-use mq_namesrv::{Config, MemberSection, NameSection, NameServer, TimerProfile, TimersSection};
+use mq_namesrv::{Config, Limits, MemberSection, NameSection, NameServer, TimerProfile, TimersSection};
 use mq_protocol::cluster::kv_client::KvClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{GetTopicRouteRequest, ListKvRequest, PutKvRequest};
 use mq_runtime::shutdown::Shutdown;
 use mq_store::fs::replaced::{Bad, UsedDir, copy_dir, names};
+use mq_timing::DEADLINE;
 use tonic::transport::{Channel, Endpoint};
 
 /// Returns the settings of a single-node group.
@@ -27,6 +28,8 @@ fn single_node(data: &Path) -> Config {
         raft_listen: raft,
         name: NameSection { members: vec![member] },
         timers: TimersSection { profile: TimerProfile::Test },
+        // No broker sends heartbeats during the test.
+        limits: Limits { lost_after_ms: 600_000, ..Limits::default() },
         ..Config::default()
     }
 }
@@ -48,7 +51,7 @@ async fn start(config: &Config) -> Result<NameServer, String> {
     tokio::select! {
         () = token.cancelled() => Err(shutdown.failure().map(|failure| failure.reason).unwrap_or_default()),
         () = ready => Ok(node),
-        () = tokio::time::sleep(Duration::from_secs(15)) => panic!("neither failed nor ready within 15 s"),
+        () = tokio::time::sleep(DEADLINE) => panic!("neither failed nor ready"),
     }
 }
 
@@ -66,19 +69,22 @@ async fn write_data(config: &Config, round: u64) {
     }
     let mut registry = RegistryClient::new(channel(config));
     let report = if round == 0 { full(1, 10, &["t", "u"]) } else { keep_alive(1, 11) };
-    let response = registry.report(report).await.expect("a response").into_inner();
+    let response = registry.report(with_deadline(report)).await.expect("a response").into_inner();
     assert_eq!(response.result.expect("a result").code, 20_000);
 }
 
 /// Returns all key-value entries with their revisions, and the routes.
 async fn read_data(config: &Config) -> Vec<String> {
     let list = ListKvRequest { namespace: "ns".into(), ..ListKvRequest::default() };
-    let listed = KvClient::new(channel(config)).list_kv(list).await.expect("a response").into_inner();
+    let listed =
+        KvClient::new(channel(config)).list_kv(with_deadline(list)).await.expect("a response").into_inner();
     let mut found: Vec<String> = listed.entries.iter().map(|entry| format!("{entry:?}")).collect();
     for name in ["t", "u", "unknown"] {
         let request = GetTopicRouteRequest { name: name.into(), linearizable: true, ..Default::default() };
-        let response =
-            RegistryClient::new(channel(config)).get_topic_route(request).await.expect("a response");
+        let response = RegistryClient::new(channel(config))
+            .get_topic_route(with_deadline(request))
+            .await
+            .expect("a response");
         let response = response.into_inner();
         found.push(format!("{name}: {:?} {:?}", response.result.map(|r| r.code), response.route));
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::cluster::{Cluster, full, keep_alive};
+use crate::cluster::{Cluster, full, keep_alive, with_deadline};
 use mq_namesrv::Limits;
 use mq_namesrv::dump::Names;
 use mq_protocol::cluster::PutKvRequest;
@@ -37,7 +37,9 @@ async fn stopped_name_server_can_be_dumped() {
     let put = PutKvRequest { namespace: "ns".into(), key: "k".into(), value: "seven".into(), expected: None };
     let mut client = KvClient::new(cluster.channel(0));
     let code = |response: mq_protocol::cluster::ChangeKvResponse| response.result.map(|result| result.code);
-    while code(client.put_kv(put.clone()).await.expect("a response").into_inner()) != Some(20_000) {
+    while code(client.put_kv(with_deadline(put.clone())).await.expect("a response").into_inner())
+        != Some(20_000)
+    {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
     crate::acl::change(&cluster.channel(0), "id", &[crate::acl::create("app", "hunter2")]).await;

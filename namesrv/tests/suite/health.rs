@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use mq_namesrv::Limits;
 use mq_protocol::cluster::ForgetBrokerGroupRequest;
 use mq_protocol::cluster::registry_admin_client::RegistryAdminClient;
+use mq_timing::speed_bound;
 
-use crate::cluster::{Cluster, code_and_leaders, full};
+use crate::cluster::{Cluster, code_and_leaders, full, with_deadline};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_its_followers_is_not_ready_within_five_seconds() {
@@ -16,7 +17,7 @@ async fn a_leader_without_its_followers_is_not_ready_within_five_seconds() {
     let becomes = async |ready: bool, seconds| {
         let started = Instant::now();
         while readiness().ready != ready {
-            assert!(started.elapsed() < Duration::from_secs(seconds), "{}", readiness().reason);
+            assert!(started.elapsed() < speed_bound(Duration::from_secs(seconds)), "{}", readiness().reason);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -46,7 +47,8 @@ async fn a_restored_broker_group_registers_once_it_is_forgotten() {
     let mut admin = RegistryAdminClient::new(cluster.channel(follower));
     for (name, code) in [("broker-x", 40_400), ("broker-a", 20_000)] {
         let request = ForgetBrokerGroupRequest { broker_group: name.into() };
-        let result = admin.forget_broker_group(request).await.expect("a response").into_inner();
+        let result =
+            admin.forget_broker_group(with_deadline(request)).await.expect("a response").into_inner();
         assert_eq!(result.code, code, "{}", result.message);
     }
     assert!(!cluster.report(follower, &restored).await.stale);

@@ -5,6 +5,7 @@ use mq_namesrv::{Limits, NameServer};
 use mq_runtime::exit::Exit;
 use mq_runtime::process::StartFailure;
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::DEADLINE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_or_foreign_directories_are_rejected() {
@@ -39,7 +40,7 @@ async fn node_with_a_wiped_directory_stops() {
         Err(error) => error.exit(),
         Ok(node) => {
             let token = shutdown.token();
-            let stopped = tokio::time::timeout(std::time::Duration::from_secs(30), token.cancelled());
+            let stopped = tokio::time::timeout(DEADLINE, token.cancelled());
             let state = node.readiness();
             let stopped = stopped.await;
             assert!(stopped.is_ok(), "the node did not stop: {:?}", state().reason);

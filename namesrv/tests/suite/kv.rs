@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, with_deadline};
 use bytes::Bytes;
 use mq_namesrv::{Limits, LogSection};
 use mq_protocol::cluster::kv_client::KvClient;
@@ -10,10 +10,9 @@ use mq_protocol::cluster::{
     ChangeKvResponse, DeleteKvRequest, GetKvRequest, GetKvResponse, ListKvRequest, PutKvRequest,
     WatchKvRequest, WatchKvResponse,
 };
+use mq_timing::DEADLINE;
 use tonic::Streaming;
 use tonic::transport::Channel;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn kv(cluster: &Cluster, n: usize) -> KvClient<Channel> {
     KvClient::new(cluster.channel(n))
@@ -28,12 +27,13 @@ fn put(key: &str, value: &str, expected: Option<u64>) -> PutKvRequest {
 async fn change(cluster: &Cluster, n: usize, request: PutKvRequest) -> (i32, ChangeKvResponse) {
     let started = Instant::now();
     loop {
-        let response = kv(cluster, n).put_kv(request.clone()).await.expect("a response").into_inner();
+        let response =
+            kv(cluster, n).put_kv(with_deadline(request.clone())).await.expect("a response").into_inner();
         let code = response.result.as_ref().expect("a result").code;
         if code != 50_002 {
             return (code, response);
         }
-        assert!(started.elapsed() < TIMEOUT, "no result: {response:?}");
+        assert!(started.elapsed() < DEADLINE, "no result: {response:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -47,13 +47,13 @@ async fn get(cluster: &Cluster, n: usize, key: &str) -> (i32, GetKvResponse) {
         if code != 50_002 {
             return (code, response);
         }
-        assert!(started.elapsed() < TIMEOUT, "no response: {response:?}");
+        assert!(started.elapsed() < DEADLINE, "no response: {response:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 async fn message(stream: &mut Streaming<WatchKvResponse>) -> WatchKvResponse {
-    let next = tokio::time::timeout(TIMEOUT, stream.message()).await;
+    let next = tokio::time::timeout(DEADLINE, stream.message()).await;
     next.expect("in time").expect("no error").expect("not the end")
 }
 
@@ -74,7 +74,8 @@ async fn failed_condition_returns_the_current_entry_and_data_survives_a_full_res
     assert_eq!(change(&cluster, 2, put("b", "x", None)).await.1.revision, 3);
     let delete = DeleteKvRequest { namespace: "ns".into(), key: "b".into(), expected: Some(3) };
     let leader = cluster.leader().await;
-    let response = kv(&cluster, leader).delete_kv(delete).await.expect("a response").into_inner();
+    let response =
+        kv(&cluster, leader).delete_kv(with_deadline(delete)).await.expect("a response").into_inner();
     assert_eq!((response.result.expect("a result").code, response.revision), (20_000, 4));
     for n in 0..3 {
         cluster.kill(n).await;
@@ -110,7 +111,7 @@ async fn watcher_receives_every_change_in_order_across_a_leader_change() {
         if change(&cluster, follower, put("k", "again", None)).await.0 == 20_000 {
             acknowledged += 1;
         }
-        assert!(started.elapsed() < TIMEOUT);
+        assert!(started.elapsed() < DEADLINE);
     }
     let newest = get(&cluster, follower, "k").await.1.revision;
     while received.last().is_none_or(|last| *last < newest) {
@@ -138,10 +139,10 @@ async fn listings_continue_at_their_revision_and_invalid_input_is_rejected() {
         revision,
         local: false,
     };
-    let first = kv(&cluster, 1).list_kv(list("", 0)).await.expect("a response").into_inner();
+    let first = kv(&cluster, 1).list_kv(with_deadline(list("", 0))).await.expect("a response").into_inner();
     assert_eq!((first.revision, first.entries.len(), first.more), (3, 2, true));
     assert_eq!(change(&cluster, 0, put("c", "2", None)).await.0, 20_000);
-    let second = kv(&cluster, 2).list_kv(list("b", 3)).await.expect("a response").into_inner();
+    let second = kv(&cluster, 2).list_kv(with_deadline(list("b", 3))).await.expect("a response").into_inner();
     assert_eq!(&second.entries[0].value[..], b"1", "as it was at revision 3");
     let code = |response: mq_protocol::cluster::ListKvResponse| response.result.map(|result| result.code);
     let future = kv(&cluster, 1).list_kv(list("", 99)).await.expect("a response").into_inner();
@@ -196,7 +197,7 @@ async fn follower_behind_the_purged_log_catches_up_from_a_snapshot() {
     // Purging needs two checkpoints, which are written every few seconds.
     let started = Instant::now();
     while [leader, other].iter().any(|n| log_start(&cluster, *n) < (64 << 10)) {
-        assert!(started.elapsed() < TIMEOUT, "the log was never purged");
+        assert!(started.elapsed() < DEADLINE, "the log was never purged");
         change(&cluster, leader, put("more", &value(7), None)).await;
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
@@ -210,7 +211,7 @@ async fn follower_behind_the_purged_log_catches_up_from_a_snapshot() {
         if local.revision >= newest.revision {
             break;
         }
-        assert!(started.elapsed() < TIMEOUT, "{} of {}", local.revision, newest.revision);
+        assert!(started.elapsed() < DEADLINE, "{} of {}", local.revision, newest.revision);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(log_start(&cluster, lagging) > 0, "by a snapshot");
@@ -237,7 +238,7 @@ async fn full_disk_rejects_writes_serves_reads_and_transfers_leadership() {
     }
     let started = Instant::now();
     while change(&cluster, full, put("k", "v", None)).await.0 != 20_000 {
-        assert!(started.elapsed() < Duration::from_secs(20), "two members have free space");
+        assert!(started.elapsed() < DEADLINE, "two members have free space");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for n in 0..3 {

@@ -7,6 +7,7 @@ use mq_protocol::cluster::kv_client::KvClient;
 use mq_protocol::cluster::{PutKvRequest, ReportRequest};
 use mq_protocol::v2::MessageType;
 use mq_remoting::{Client, Frame, request, response};
+use mq_timing::DEADLINE;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, full, keep_alive};
@@ -19,10 +20,6 @@ async fn start(limits: Limits) -> (Cluster, usize, Client) {
     cluster.route(follower, "orders").await;
     let client = Client::connect(&cluster.config(follower).api_listen).await.expect("connects");
     (cluster, follower, client)
-}
-
-fn patient() -> Limits {
-    Limits { lost_after_ms: 600_000, ..Limits::default() }
 }
 
 async fn call(client: &mut Client, request: Frame) -> Frame {
@@ -69,7 +66,7 @@ async fn permissions(client: &mut Client, topic: &str) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_list_the_published_ports_or_the_stable_address() {
-    let (cluster, n, mut client) = start(patient()).await;
+    let (cluster, n, mut client) = start(Limits::default()).await;
     let client = &mut client;
     let unserved = call(client, query("orders")).await;
     assert!(
@@ -106,7 +103,7 @@ async fn routes_list_the_published_ports_or_the_stable_address() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tools_list_topics_and_change_entries() {
-    let (cluster, n, mut client) = start(patient()).await;
+    let (cluster, n, mut client) = start(Limits::default()).await;
     let client = &mut client;
     publish(client, "broker-a", "b1").await;
     let mut report = full(3, 20, &["orders", "hidden"]);
@@ -183,10 +180,11 @@ async fn lost_group_stays_readable_and_keeps_only_ordered_sends() {
     for group in ["broker-a", "broker-b"] {
         publish(client, group, "b1").await;
     }
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     while permissions(client, "orders").await != [4, 6] {
         assert!(Instant::now() < deadline, "broker-a still attracts sends");
         cluster.report(n, &alive).await;
+        cluster.clock.advance(500);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(permissions(client, "fifo").await, [6, 6]);
@@ -194,14 +192,14 @@ async fn lost_group_stays_readable_and_keeps_only_ordered_sends() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_off_name_server_denies_no_topic_and_sends_clients_away() {
-    let (mut cluster, n, mut client) = start(Limits { route_age_ms_max: 5_000, ..patient() }).await;
+    let (mut cluster, n, mut client) = start(Limits { route_age_ms_max: 5_000, ..Limits::default() }).await;
     let client = &mut client;
     publish(client, "broker-a", "b1").await;
     for other in [(n + 1) % 3, (n + 2) % 3] {
         cluster.kill(other).await;
     }
     assert_eq!(call(client, query("missing")).await.code, response::SYSTEM_ERROR);
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     let stale = loop {
         // The connection may have been closed after the previous response.
         *client = Client::connect(&cluster.config(n).api_listen).await.expect("connects");
@@ -210,6 +208,7 @@ async fn cut_off_name_server_denies_no_topic_and_sends_clients_away() {
             break response;
         }
         assert!(Instant::now() < deadline, "stale routes are still served");
+        cluster.clock.advance(1_000);
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
     assert!(stale.code == response::SYSTEM_ERROR && stale.remark.contains("try another one"), "{stale:?}");

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, code_and_leaders, full, keep_alive};
+use crate::cluster::{Cluster, code_and_leaders, full, keep_alive, with_deadline};
 use mq_namesrv::Limits;
 use mq_protocol::cluster::{
     IncrementReport, ListTopicRoutesRequest, MarkDigestRequest, ReadDigestRequest, ReadDigestResponse,
@@ -11,6 +11,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::v2;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
+use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 
 fn stamp(stamp: Option<&Stamp>) -> (u64, u64) {
     stamp.map_or((0, 0), |stamp| (stamp.term, stamp.index))
@@ -18,7 +19,8 @@ fn stamp(stamp: Option<&Stamp>) -> (u64, u64) {
 
 /// Waits for node `n` to compute the digest of a mark.
 async fn digest(cluster: &Cluster, n: usize, mark: u64) -> ReadDigestResponse {
-    for _ in 0..600 {
+    let started = Instant::now();
+    while started.elapsed() < DEADLINE {
         let request = ReadDigestRequest { mark, ..ReadDigestRequest::default() };
         let response = cluster.registry(n).read_name_digest(request).await.expect("a response").into_inner();
         if response.result.as_ref().is_some_and(|result| result.code == 20_000) {
@@ -32,8 +34,11 @@ async fn digest(cluster: &Cluster, n: usize, mark: u64) -> ReadDigestResponse {
 async fn assert_equal_replicas(cluster: &Cluster) {
     let leader = cluster.leader().await;
     let other = cluster.running().into_iter().find(|n| *n != leader).expect("a follower");
-    let marked =
-        cluster.registry(other).mark_name_digest(MarkDigestRequest::default()).await.expect("a response");
+    let marked = cluster
+        .registry(other)
+        .mark_name_digest(with_deadline(MarkDigestRequest::default()))
+        .await
+        .expect("a response");
     let marked = marked.into_inner();
     assert_eq!(marked.result.as_ref().map(|result| result.code), Some(20_000), "{marked:?}");
     let first = digest(cluster, leader, marked.mark).await;
@@ -142,7 +147,7 @@ async fn isolated_node_rejects_writes_at_once_and_route_queries_after_a_timeout(
     for n in (0..3).filter(|n| *n != isolated) {
         cluster.kill(n).await;
     }
-    let alone_since = Instant::now();
+    cluster.clock.advance(3_999);
     let mut service = MessagingServiceClient::new(cluster.channel(isolated));
     let topic = Some(v2::Resource { name: "orders".into(), ..v2::Resource::default() });
     let query = v2::QueryRouteRequest { topic, endpoints: None };
@@ -151,25 +156,19 @@ async fn isolated_node_rejects_writes_at_once_and_route_queries_after_a_timeout(
     assert_eq!(response.message_queues.len(), 4);
 
     let mut report = tonic::Request::new(full(2, 20, &["orders", "more"]));
-    report.set_timeout(Duration::from_secs(2));
+    if speed_bounds() {
+        report.set_timeout(Duration::from_secs(2));
+    }
     let started = Instant::now();
     let rejected = cluster.registry(isolated).report(report).await.expect("a response in time").into_inner();
     let code = rejected.result.map(|result| result.code);
     assert!(matches!(code, Some(50_002 | 50_400)), "never OK without a quorum: {code:?}");
-    assert!(started.elapsed() < Duration::from_secs(2), "within the deadline");
+    assert!(started.elapsed() < speed_bound(Duration::from_secs(2)), "within the deadline");
 
-    loop {
-        let response = service.query_route(query.clone()).await.expect("a response").into_inner();
-        let code = response.status.map(|status| status.code);
-        if code == Some(50_002) {
-            assert!(response.message_queues.is_empty());
-            break;
-        }
-        assert_eq!(code, Some(20_000));
-        assert!(alone_since.elapsed() < Duration::from_secs(20), "stale routes are still served");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(alone_since.elapsed() > Duration::from_millis(500), "not at once");
+    cluster.clock.advance(1);
+    let response = service.query_route(query).await.expect("a response").into_inner();
+    assert_eq!(response.status.map(|status| status.code), Some(50_002), "the routes are stale");
+    assert!(response.message_queues.is_empty());
     assert!(cluster.cluster(isolated).await.groups.is_empty(), "no leaders of unknown age");
     cluster.run((isolated + 1) % 3).await;
     assert_eq!(
@@ -199,16 +198,22 @@ async fn silent_broker_group_is_marked_lost_and_recovers() {
             if seen.len() == 3 && seen.iter().all(|lost| *lost == expected) {
                 return;
             }
-            assert!(started.elapsed() < Duration::from_secs(30), "lost = {seen:?}, not {expected}");
+            assert!(started.elapsed() < DEADLINE, "lost = {seen:?}, not {expected}");
+            if expected {
+                cluster.clock.advance(100);
+            }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     // Heartbeats keep the group alive without going through the log.
-    let before = cluster.cluster(cluster.leader().await).await;
+    let leader = cluster.leader().await;
+    cluster.route(leader, "orders").await;
+    let before = cluster.cluster(leader).await;
     for applied in 11..31 {
         let response = cluster.report(applied % 3, &keep_alive(1, applied as u64)).await;
         assert!(!response.resync && !response.stale);
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        cluster.clock.advance(200);
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let leader = cluster.leader().await;
     let after = cluster.cluster(leader).await;
@@ -255,7 +260,7 @@ async fn bad_requests_get_a_code_and_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_topic_set_is_reported_once_and_then_incrementally() {
-    let count = 60_000;
+    let count = if speed_bounds() { 60_000 } else { 3_000 };
     let mut cluster = Cluster::start(Limits::default()).await;
     let names: Vec<String> = (0..count).map(|n| format!("topic-{n:05}")).collect();
     let parts: Vec<&[String]> = names.chunks(1_000).collect();
@@ -290,7 +295,7 @@ async fn large_topic_set_is_reported_once_and_then_incrementally() {
     let response = cluster.report((leader + 1) % 3, &report).await;
     assert!(!response.resync, "{response:?}");
     assert_eq!(code_and_leaders(&cluster.route((leader + 2) % 3, "one-more").await).0, 20_000);
-    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    assert!(started.elapsed() < speed_bound(Duration::from_secs(1)), "{:?}", started.elapsed());
     // A listing from a known index returns only later changes.
     let list =
         |changed_after| ListTopicRoutesRequest { start_after: String::new(), limit: 1_000, changed_after };

@@ -1,6 +1,7 @@
 //! Three name servers in this process, over real sockets on loopback.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_namesrv::{
@@ -12,10 +13,10 @@ use mq_protocol::cluster::{
     MemberStatus, ReportRequest, ReportResponse, TopicInfo,
 };
 pub use mq_raft::testkit::free_ports;
+use mq_runtime::clock::{ManualClock, SystemClock};
 use mq_runtime::shutdown::Shutdown;
+use mq_timing::DEADLINE;
 use tonic::transport::{Channel, Endpoint};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Three nodes, each running or stopped.
 pub struct Cluster {
@@ -23,6 +24,8 @@ pub struct Cluster {
     members: Vec<MemberSection>,
     pub limits: Limits,
     log: LogSection,
+    /// Broker groups and routes age only when a test advances this clock. Elections use real time.
+    pub clock: Arc<ManualClock>,
     pub nodes: Vec<Option<NameServer>>,
 }
 
@@ -40,7 +43,8 @@ impl Cluster {
         };
         let members = (0..3).map(member).collect();
         let dir = tempfile::tempdir().expect("temp dir");
-        let mut cluster = Self { dir, members, limits, log, nodes: vec![None, None, None] };
+        let clock = Arc::new(ManualClock::new(SystemClock::wall_now_ms()));
+        let mut cluster = Self { dir, members, limits, log, clock, nodes: vec![None, None, None] };
         for n in 0..3 {
             cluster.run(n).await;
         }
@@ -71,7 +75,8 @@ impl Cluster {
     pub async fn run(&mut self, n: usize) {
         let config = self.config(n);
         config.validate().expect("usable settings");
-        let started = NameServer::start(&config, deps(), Shutdown::new()).await;
+        let deps = Deps { clock: self.clock.clone(), ..deps() };
+        let started = NameServer::start(&config, deps, Shutdown::new()).await;
         self.nodes[n] = Some(started.expect("the node starts"));
     }
 
@@ -99,7 +104,7 @@ impl Cluster {
                     return n;
                 }
             }
-            assert!(started.elapsed() < TIMEOUT, "no leader: {seen:?}");
+            assert!(started.elapsed() < DEADLINE, "no leader: {seen:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -116,12 +121,17 @@ impl Cluster {
     pub async fn report(&self, n: usize, report: &ReportRequest) -> ReportResponse {
         let started = Instant::now();
         loop {
-            let response = self.registry(n).report(report.clone()).await.expect("a response").into_inner();
+            let response = self
+                .registry(n)
+                .report(with_deadline(report.clone()))
+                .await
+                .expect("a response")
+                .into_inner();
             let code = response.result.as_ref().expect("a result").code;
             if !matches!(code, 50_002 | 50_400) {
                 return response;
             }
-            assert!(started.elapsed() < TIMEOUT, "no result: {response:?}");
+            assert!(started.elapsed() < DEADLINE, "no result: {response:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -137,7 +147,7 @@ impl Cluster {
             if response.result.as_ref().expect("a result").code != 50_002 {
                 return response;
             }
-            assert!(started.elapsed() < TIMEOUT, "no route: {response:?}");
+            assert!(started.elapsed() < DEADLINE, "no route: {response:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -145,6 +155,13 @@ impl Cluster {
     pub async fn cluster(&self, n: usize) -> GetClusterResponse {
         self.registry(n).get_cluster(GetClusterRequest {}).await.expect("a response").into_inner()
     }
+}
+
+/// Returns a request that is not limited by the server's default timeout of a few seconds.
+pub fn with_deadline<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(DEADLINE);
+    request
 }
 
 pub fn deps() -> Deps {
