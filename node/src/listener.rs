@@ -459,7 +459,10 @@ mod tests {
         let _ = connect(address).await.read_to_end(&mut received).await;
         let elapsed = started.elapsed();
         assert!(received.windows(2).any(|type_and_flags| type_and_flags == [6, 0]), "expected a PING frame");
-        assert!((Duration::from_millis(400)..Duration::from_secs(5)).contains(&elapsed), "{elapsed:?}");
+        assert!(
+            (Duration::from_millis(400)..mq_timing::speed_bound(Duration::from_secs(5))).contains(&elapsed),
+            "{elapsed:?}"
+        );
     }
 
     #[tokio::test]

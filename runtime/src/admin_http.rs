@@ -261,7 +261,7 @@ mod tests {
         );
 
         tasks.shutdown().stop();
-        assert!(tasks.wait(Duration::from_secs(5)).await);
+        assert!(tasks.wait(mq_timing::DEADLINE).await);
         assert!(TcpStream::connect(address).await.is_err(), "the port is free again");
     }
 
@@ -293,10 +293,14 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let lifetime = Duration::from_millis(200);
         let listener = Sockets::new().listener(listener);
-        let bounded = BoundedListener { listener, permits: Arc::new(Semaphore::new(1)), lifetime };
-        run(&tasks, "metrics", bounded, metrics_routes(Metrics::new("test", "1")));
+        let mut bounded = BoundedListener { listener, permits: Arc::new(Semaphore::new(1)), lifetime };
         let started = std::time::Instant::now();
         let _idle = TcpStream::connect(address).await.expect("listens");
+        let (mut first, _) = axum::serve::Listener::accept(&mut bounded).await;
+        tasks.spawn("idle", OnError::Log, async move { drop(first.read_u8().await) });
+        // Only the idle connection may expire.
+        bounded.lifetime = mq_timing::NEVER;
+        run(&tasks, "metrics", bounded, metrics_routes(Metrics::new("test", "1")));
         let response = http_get(address, "/metrics").await;
         assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
         assert!(started.elapsed() >= lifetime, "the second connection waits for the first to expire");

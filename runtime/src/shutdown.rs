@@ -102,8 +102,6 @@ impl Signals {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -123,7 +121,7 @@ mod tests {
         let shutdown = Shutdown::new();
         let process = rustix::process::getpid();
         rustix::process::kill_process(process, rustix::process::Signal::TERM).expect("own process");
-        let waited = tokio::time::timeout(Duration::from_secs(5), shutdown.wait(&mut signals)).await;
+        let waited = tokio::time::timeout(mq_timing::DEADLINE, shutdown.wait(&mut signals)).await;
         waited.expect("the signal ends the wait");
         assert!(shutdown.token().is_cancelled());
         assert_eq!(shutdown.exit(), Exit::Done);

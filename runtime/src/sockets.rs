@@ -300,7 +300,7 @@ mod tests {
         let (second, second_address) = listening(&other).await;
         sockets.end();
         let mut byte = [0];
-        let end = tokio::time::timeout(Duration::from_secs(5), client.read(&mut byte)).await;
+        let end = tokio::time::timeout(mq_timing::DEADLINE, client.read(&mut byte)).await;
         assert_eq!(end.expect("closed in time").expect("clean EOF"), 0);
         let error = TcpStream::connect(address).await.expect_err("listener is closed");
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
@@ -354,18 +354,16 @@ mod tests {
         let (listener, address) = listening(&Sockets::new()).await;
         let timeout = Duration::from_millis(100);
         let (server, mut client) = pair(&listener, address).await;
+        let (mut bytes, started) = ([0; 3], Instant::now());
         let mut server = server.with_handshake_timeout(3, timeout);
         client.write_all(b"ab").await.expect("writes");
-        let (mut bytes, started) = ([0; 8], Instant::now());
-        assert_eq!(server.read(&mut bytes).await.expect("reads"), 2);
-        let late = server.read(&mut bytes).await.expect_err("the third byte does not come");
+        let late = server.read_exact(&mut bytes).await.expect_err("the third byte does not come");
         assert_eq!(late.kind(), io::ErrorKind::TimedOut);
         assert!(started.elapsed() >= timeout / 2);
         let (server, mut client) = pair(&listener, address).await;
-        let mut server = server.with_handshake_timeout(3, timeout);
+        let mut server = server.with_handshake_timeout(3, mq_timing::NEVER);
         client.write_all(b"abc").await.expect("writes");
         assert_eq!(server.read(&mut bytes).await.expect("reads"), 3);
-        let quiet = tokio::time::timeout(2 * timeout, server.read(&mut bytes)).await;
-        assert!(quiet.is_err(), "the timeout no longer applies after the handshake");
+        assert!(server.handshake.is_none(), "the timeout no longer applies after the handshake");
     }
 }

@@ -160,15 +160,15 @@ fn panic_text(panic: &(dyn Any + Send)) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use mq_timing::DEADLINE;
 
-    const TIMEOUT: Duration = Duration::from_secs(5);
+    use super::*;
 
     #[tokio::test]
     async fn error_in_a_critical_task_stops_the_process() {
         let tasks = Tasks::new(Shutdown::new());
         tasks.spawn("writer", OnError::StopProcess, async { Err::<(), _>("disk is gone") });
-        assert!(tasks.wait(TIMEOUT).await);
+        assert!(tasks.wait(DEADLINE).await);
         let failure = tasks.shutdown().failure().expect("a failure");
         assert_eq!((failure.exit, &*failure.reason), (Exit::Failed, "task `writer`: disk is gone"));
         assert!(tasks.token().is_cancelled());
@@ -181,7 +181,7 @@ mod tests {
             tokio::task::yield_now().await;
             assert!(std::hint::black_box(false), "wrong {}", "turn");
         });
-        assert!(tasks.wait(TIMEOUT).await);
+        assert!(tasks.wait(DEADLINE).await);
         let reason = tasks.shutdown().failure().expect("a failure").reason;
         assert_eq!(reason, "task `writer`: panicked: wrong turn");
     }
@@ -192,7 +192,7 @@ mod tests {
         tasks.spawn("report", OnError::Log, async { Err::<(), _>("no listener") });
         tasks.spawn("report", OnError::Log, async { assert!(std::hint::black_box(false), "once") });
         tasks.spawn("report", OnError::StopProcess, async {});
-        assert!(tasks.wait(TIMEOUT).await);
+        assert!(tasks.wait(DEADLINE).await);
         assert_eq!((tasks.shutdown().failure(), tasks.running()), (None, 0));
         assert!(!tasks.token().is_cancelled());
     }
@@ -205,7 +205,7 @@ mod tests {
         assert!(!tasks.wait(Duration::from_millis(20)).await);
         assert_eq!(tasks.running(), 1);
         tasks.shutdown().stop();
-        assert!(tasks.wait(TIMEOUT).await);
+        assert!(tasks.wait(DEADLINE).await);
     }
 
     #[tokio::test]

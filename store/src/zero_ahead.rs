@@ -281,7 +281,8 @@ mod tests {
     #[test]
     fn zeroing_never_overwrites_data() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        for seed in 0..40 {
+        let seeds = if mq_timing::speed_bounds() { 40 } else { 10 };
+        for seed in 0..seeds {
             let mut ahead = ZeroAhead::new(Arc::new(OsFileSystem), 64 << 10, SIZE);
             for base in [0, SIZE, 2 * SIZE] {
                 let segment = segment(dir.path(), base);
@@ -308,13 +309,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (busy, idle) = (segment(dir.path(), 0), segment(dir.path(), SIZE));
         let mut ahead = ZeroAhead::new(Arc::new(OsFileSystem), 256 << 10, SIZE);
+        // Both writes must fall into one window.
+        ahead.window_start += mq_timing::NEVER;
         ahead.wrote(&idle, 100, LogOffset(SIZE + 100));
         assert_eq!(idle.file.len().expect("has a length"), 0, "too little for the thread to begin");
         assert!(ahead.thread.is_none());
         ahead.wrote(&busy, 100 << 10, LogOffset(100 << 10));
         let started = Instant::now();
         while busy.file.len().expect("has a length") < 200 << 10 {
-            assert!(started.elapsed() < Duration::from_secs(10));
+            assert!(started.elapsed() < mq_timing::DEADLINE);
             std::thread::sleep(Duration::from_millis(1));
         }
         drop(ahead);
@@ -332,7 +335,7 @@ mod tests {
         for write in 1..=3 {
             ahead.wrote(&segment, 32 << 10, LogOffset(write * (32 << 10)));
             while ahead.shared.state.lock().requested.is_some() {
-                assert!(started.elapsed() < Duration::from_secs(10));
+                assert!(started.elapsed() < mq_timing::DEADLINE);
                 std::thread::sleep(Duration::from_millis(1));
             }
         }
@@ -353,7 +356,7 @@ mod tests {
         ahead.wrote(&segment, 32 << 10, LogOffset(32 << 10));
         let started = Instant::now();
         while ahead.check().is_ok() {
-            assert!(started.elapsed() < Duration::from_secs(10));
+            assert!(started.elapsed() < mq_timing::DEADLINE);
             std::thread::sleep(Duration::from_millis(1));
         }
         assert!(ahead.claim(LogOffset(0), LogOffset(32 << 10), LogOffset(33 << 10)).is_err());

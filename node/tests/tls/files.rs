@@ -180,6 +180,6 @@ async fn a_swapped_symlink_is_noticed_and_replaces_an_expired_certificate() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), reloaded).await.expect("reloaded");
+    tokio::time::timeout(mq_timing::DEADLINE, reloaded).await.expect("reloaded");
     connect(address, "localhost", ca.client(None, &[])).await.expect("the new certificate");
 }

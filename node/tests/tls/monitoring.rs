@@ -63,7 +63,10 @@ async fn metrics_are_guarded_and_probes_stay_open() {
         assert!(response.starts_with(expected) && !response.contains("www-authenticate"), "{response}");
 
         tasks.shutdown().stop();
-        assert!(tasks.wait(Duration::from_secs(3)).await, "an idle connection must not delay the stop");
+        assert!(
+            tasks.wait(mq_timing::speed_bound(Duration::from_secs(3))).await,
+            "an idle connection must not delay the stop"
+        );
     }
 }
 

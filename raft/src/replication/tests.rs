@@ -1,6 +1,7 @@
 //! Replication streams, driven with the requests that openraft can produce.
 
 use futures::channel::mpsc;
+use mq_timing::DEADLINE;
 use tempfile::TempDir;
 
 use super::*;
@@ -18,7 +19,9 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let options = Options { segment_size: 64 << 10, checkpoint_every: Some(10), ..Options::default() };
+        let mut options = Options { segment_size: 64 << 10, checkpoint_every: Some(10), ..Options::steady() };
+        // A stream waits four heartbeat intervals for a response.
+        options.timers.heartbeat = Duration::from_millis(600);
         let cluster = Cluster::started(3, dir.path().into(), options).await.expect("a group");
         let (leader, term) = cluster.leader().await;
         let follower = leader % 3 + 1;
@@ -58,10 +61,11 @@ async fn a_stream_ends_where_the_log_is_purged() {
     let mut fixture = Fixture::new().await;
     let log = fixture.client.endpoint.log().expect("a log");
     fixture.cluster.raise_floor(fixture.vote.leader_id.voted_for, u64::MAX, u64::MAX);
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + DEADLINE;
     while log.purged().is_none() {
         assert!(Instant::now() < deadline, "the log is not purged");
         fixture.cluster.propose_anywhere(&[7; 4_000]).await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 
     let responses = fixture.client.open_stream(futures::stream::repeat(fixture.request())).await;
@@ -99,7 +103,7 @@ async fn a_success_from_before_a_reversion_is_not_reported_after_it() {
     // The follower lacks the entry that the leader takes for matched.
     let prev_log_id = Some(LogId::new_term_index(fixture.vote.leader_id.term, 1_000));
     let heartbeat = AppendRequest { prev_log_id, ..fixture.request() };
-    let response = heartbeats.append_entries(heartbeat, RPCOption::new(Duration::from_secs(30))).await;
+    let response = heartbeats.append_entries(heartbeat, RPCOption::new(DEADLINE)).await;
     assert!(response.expect("a response").is_conflict());
     let result = late.next().await;
     assert!(matches!(result, Some(Err(_))), "{result:?}");
@@ -117,10 +121,10 @@ async fn a_success_from_before_a_reversion_is_not_reported_after_it() {
 async fn connections_to_another_node_are_replaced() {
     let mut fixture = Fixture::new().await;
     fixture.client.target = 99;
-    let (wrong, deadline) = (fixture.client.peer().expect("valid"), Instant::now() + Duration::from_secs(30));
+    let (wrong, deadline) = (fixture.client.peer().expect("valid"), Instant::now() + DEADLINE);
     while Arc::ptr_eq(&wrong, &fixture.client.peer().expect("valid")) {
         assert!(Instant::now() < deadline, "the connections are kept");
-        let (request, option) = (fixture.request(), RPCOption::new(Duration::from_secs(30)));
+        let (request, option) = (fixture.request(), RPCOption::new(DEADLINE));
         assert!(fixture.client.append_entries(request, option).await.is_err());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

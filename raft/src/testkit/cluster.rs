@@ -23,6 +23,11 @@ use crate::proposer::Proposed;
 use crate::server::transport::Transport;
 use crate::view::Leadership;
 
+/// How long a wait lasts before it counts as a hang.
+const DEADLINE: Duration = Duration::from_secs(90);
+/// Limit of one proposal among several: the chosen leader may be cut off from its group.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// One member, running or not.
 #[derive(Debug)]
 pub struct Member {
@@ -100,7 +105,7 @@ impl Cluster {
         for id in 1..=n {
             cluster.start(id).await?;
         }
-        cluster.leader().await;
+        cluster.formed().await;
         Ok(cluster)
     }
 
@@ -114,8 +119,38 @@ impl Cluster {
             cluster.members[Self::position(id)].config.members[2].role = Role::Witness;
             cluster.start(id).await?;
         }
-        cluster.leader().await;
+        cluster.formed().await;
         Ok(cluster)
+    }
+
+    /// Waits until the founding members, which have all just started, follow a ready leader.
+    ///
+    /// # Panics
+    /// That takes more than 90 seconds.
+    pub async fn formed(&self) {
+        let running = |id| self.group(id).inner.cx.running();
+        self.until("Raft runs", || (1..=self.members.len() as u64).all(|id| running(id).is_some())).await;
+        // The first member may have asked for votes before the others ran, and would wait for its timer.
+        let mut leadership = self.group(1).leadership();
+        let elected = leadership.wait_for(|view| view.leader.is_some());
+        let is_late = tokio::time::timeout(Duration::from_millis(100), elected).await.is_err();
+        let mut term = 0;
+        if is_late && self.members.len() > 1 {
+            let raft = running(1).expect("Raft runs").raft.clone();
+            raft.trigger().elect(false).await.expect("Raft runs");
+            term = raft.with_raft_state(|state| state.vote_ref().leader_id.term).await.expect("Raft runs");
+        }
+        let follows = |view: &Leadership| view.term.0 >= term && view.leader.is_some();
+        self.until("all know the leader", || self.views().iter().all(|(_, view)| follows(view))).await;
+        self.leader().await;
+    }
+
+    async fn until(&self, description: &str, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + DEADLINE;
+        while !condition() {
+            assert!(Instant::now() < deadline, "timed out waiting until {description}: {:?}", self.views());
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 
     /// Starts a node that waits to be added. Returns its number in this cluster, which is not its node id.
@@ -316,12 +351,12 @@ impl Cluster {
     /// Waits for a leader that is ready and newer than `term`.
     ///
     /// # Panics
-    /// There is none within ten seconds.
+    /// There is none within 90 seconds.
     pub async fn leader_after(&self, term: Term) -> (u64, Term) {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + DEADLINE;
         loop {
-            let ready = self.views().into_iter().find(|(_, view)| view.ready && view.term > term);
-            if let Some((id, view)) = ready {
+            let ready = self.views().into_iter().filter(|(_, view)| view.ready && view.term > term);
+            if let Some((id, view)) = ready.max_by_key(|(_, view)| view.term.0) {
                 return (id, view.term);
             }
             assert!(Instant::now() < deadline, "no leader: {:?}", self.views());
@@ -339,20 +374,34 @@ impl Cluster {
     /// # Errors
     /// The proposal fails.
     pub async fn propose(&self, id: u64, term: Term, body: &[u8]) -> Result<Proposed, ProposeError> {
+        self.propose_within(id, term, body, DEADLINE).await
+    }
+
+    /// Like [`Self::propose`], for a proposal that may never be committed.
+    ///
+    /// # Errors
+    /// The proposal fails or is not acknowledged within `timeout`.
+    pub async fn propose_within(
+        &self,
+        id: u64,
+        term: Term,
+        body: &[u8],
+        timeout: Duration,
+    ) -> Result<Proposed, ProposeError> {
         let item = EncodedItem::new(1, 0, 1, &[body]);
-        let deadline = Instant::now() + Duration::from_secs(5);
+        let deadline = Instant::now() + timeout;
         self.group(id).propose(term, vec![item], deadline).await
     }
 
     /// Proposes at the current leader until acknowledged. The body may be stored more than once.
     ///
     /// # Panics
-    /// The proposal is not acknowledged within ten seconds.
+    /// The proposal is not acknowledged within 90 seconds.
     pub async fn propose_anywhere(&self, body: &[u8]) -> Proposed {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + DEADLINE;
         loop {
             let (id, term) = self.leader().await;
-            match self.propose(id, term, body).await {
+            match self.propose_within(id, term, body, ATTEMPT_TIMEOUT).await {
                 Ok(proposed) => return proposed,
                 Err(error) => assert!(Instant::now() < deadline, "not acknowledged: {error}"),
             }
@@ -370,9 +419,9 @@ impl Cluster {
     /// Waits until every running data member has applied entry `index`.
     ///
     /// # Panics
-    /// That takes more than ten seconds.
+    /// That takes more than 90 seconds.
     pub async fn applied(&self, index: u64) {
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + DEADLINE;
         let running: Vec<_> =
             self.members.iter().filter(|m| m.group.is_some() && !m.config.is_witness()).collect();
         while !running.iter().all(|m| m.applied.applied().is_some_and(|id| id.index.0 >= index)) {

@@ -1,6 +1,7 @@
 //! Test cluster options.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mq_runtime::clock::Clock;
 use mq_store::fs::FileSystem;
@@ -29,6 +30,18 @@ pub struct Options {
     pub checkpoint_every: Option<u64>,
     /// Enables openraft's leader restore, for the test that shows it to lose data.
     pub leader_restore: bool,
+}
+
+impl Options {
+    /// Returns the defaults with a leader lease that outlasts a stall of the machine.
+    ///
+    /// Transfers and fast failover do not wait for the lease. Any other election takes over five seconds.
+    #[must_use]
+    pub fn steady() -> Self {
+        let [election_min, election_max, quorum_loss_probe] = [2, 3, 6].map(Duration::from_secs);
+        let timers = Timers { election_min, election_max, quorum_loss_probe, ..Timers::test() };
+        Self { timers, ..Self::default() }
+    }
 }
 
 impl Default for Options {

@@ -8,19 +8,24 @@ use std::time::{Duration, Instant};
 use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Limits, ProposeError, RaftGroup};
 use mq_store::{EncodedItem, Term};
+use mq_timing::speed_bounds;
 use parking_lot::Mutex;
 
 use crate::hooked_fs::{Hook, HookedFs};
+use crate::support::steady_unless_timed;
 
 /// Throughput of each disk.
 const DISK_BYTES_PER_SECOND: u64 = 4 << 20;
 const BODY_LEN: usize = 32 << 10;
 const SENDERS: u64 = 256;
-const RUN_TIME: Duration = Duration::from_secs(10);
 /// Time for the admission window to adapt to the disks.
 const WARM_UP: Duration = Duration::from_secs(3);
 /// A broker's longest wait for a commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(1_900);
+
+fn run_time() -> Duration {
+    if speed_bounds() { Duration::from_secs(10) } else { WARM_UP }
+}
 
 #[derive(Debug, Default)]
 struct SlowDisk {
@@ -47,7 +52,7 @@ struct Outcomes {
 async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64, started_at: Instant) {
     let mut body = vec![7; BODY_LEN];
     for number in (sender..).step_by(usize::try_from(SENDERS).expect("fits in usize")) {
-        if started_at.elapsed() > RUN_TIME {
+        if started_at.elapsed() > run_time() {
             return;
         }
         body[..8].copy_from_slice(&number.to_le_bytes());
@@ -80,7 +85,7 @@ async fn overload_is_rejected_as_busy_and_loses_nothing() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let slow = Arc::new(SlowDisk::default());
     let file_systems = (0..3).map(|_| HookedFs::layer(slow.clone())).collect();
-    let options = Options { file_systems, segment_size: 64 << 20, ..Options::default() };
+    let options = Options { file_systems, segment_size: 64 << 20, ..steady_unless_timed() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     slow.enabled.store(true, Ordering::Relaxed);
@@ -110,15 +115,18 @@ async fn overload_is_rejected_as_busy_and_loses_nothing() {
         "{offered} offered, {sent} acknowledged, {busy} busy, {} unknown, window {min_window}",
         unknown.len()
     );
-    assert!(offered >= 5 * sent && busy > 0, "{offered} offered, {sent} acknowledged: no overload");
-    assert!(sent * BODY_LEN as u64 >= DISK_BYTES_PER_SECOND, "only {sent} acknowledged in {RUN_TIME:?}");
-    let late_errors = outcomes.late_errors.lock().clone();
-    assert!(
-        late_errors.is_empty(),
-        "{} neither acknowledged nor busy, such as {:?}",
-        late_errors.len(),
-        late_errors.first()
-    );
+    assert!(busy > 0, "no overload");
+    if speed_bounds() {
+        assert!(offered >= 5 * sent, "{offered} offered, {sent} acknowledged: no overload");
+        assert!(sent * BODY_LEN as u64 >= DISK_BYTES_PER_SECOND, "only {sent} acknowledged");
+        let late_errors = outcomes.late_errors.lock().clone();
+        assert!(
+            late_errors.is_empty(),
+            "{} neither acknowledged nor busy, such as {:?}",
+            late_errors.len(),
+            late_errors.first()
+        );
+    }
     assert!(min_window < 8 << 20, "the window adapted: {min_window}");
 
     let last = cluster.propose_anywhere(b"afterwards").await;

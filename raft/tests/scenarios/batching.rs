@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Limits, Timers};
 use mq_store::EncodedItem;
+use mq_timing::NEVER;
 
 use crate::hooked_fs::{Hook, HookedFs};
+use crate::support::soon;
 
 #[derive(Debug, Default)]
 struct PausedDisk(AtomicBool);
@@ -27,7 +29,7 @@ async fn a_slow_commit_delays_neither_a_second_frame_nor_a_full_one() {
     let disk = Arc::new(PausedDisk::default());
     // A batch waits for a heartbeat interval at most, which must not be the reason for a frame here.
     let [heartbeat, election_min, election_max, quorum_loss_probe] =
-        [30, 90, 180, 360].map(Duration::from_secs);
+        [1, 3, 6, 12].map(|factor| NEVER * factor);
     let options = Options {
         file_systems: vec![HookedFs::layer(disk.clone())],
         timers: Timers { heartbeat, election_min, election_max, quorum_loss_probe, ..Timers::test() },
@@ -37,7 +39,7 @@ async fn a_slow_commit_delays_neither_a_second_frame_nor_a_full_one() {
     let mut cluster = Cluster::started(1, dir.path().to_path_buf(), options).await.expect("one member");
     let (leader, term) = cluster.leader().await;
     let (group, log) = (cluster.group(leader).clone(), cluster.logs().remove(0));
-    let deadline = Instant::now() + Duration::from_secs(4);
+    let deadline = soon();
 
     disk.0.store(true, Ordering::Relaxed);
     let (mut proposals, mut frames) = (Vec::new(), 0);

@@ -1,7 +1,7 @@
 //! A group bootstraps exactly once, and no node joins with a wrong identity.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Fatal, GroupState, StartError};
@@ -9,13 +9,7 @@ use mq_store::commit_log::{CommitLog, CommitLogConfig};
 use mq_store::fs::{FileSystem, OsFileSystem, create_dir_durably};
 use mq_store::{GroupFiles, GroupMeta, VoteRecord};
 
-async fn until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(8);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
+use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lone_node_waits_and_names_the_missing_members() {

@@ -9,6 +9,9 @@ use mq_raft::testkit::{Cluster, Options};
 use mq_runtime::clock::{Clock, SystemClock};
 use mq_store::commit_log::FrameKind;
 use mq_store::{LogIndex, Term};
+use mq_timing::speed_bound;
+
+use crate::support::soon;
 
 const HOUR: i64 = 3_600_000;
 
@@ -32,10 +35,10 @@ impl Clock for SkewedClock {
     }
 }
 
-async fn cluster(data_dir: &std::path::Path) -> (Cluster, Vec<Arc<SkewedClock>>) {
+async fn cluster(data_dir: &std::path::Path, options: Options) -> (Cluster, Vec<Arc<SkewedClock>>) {
     let clocks: Vec<Arc<SkewedClock>> = (0..3).map(|_| Arc::default()).collect();
     let shared = clocks.iter().map(|clock| clock.clone() as Arc<dyn Clock>).collect();
-    let options = Options { clocks: shared, ..Options::default() };
+    let options = Options { clocks: shared, ..options };
     (Cluster::started(3, data_dir.to_path_buf(), options).await.expect("starts"), clocks)
 }
 
@@ -59,11 +62,21 @@ fn assert_monotonic(times: &[(u64, u64)]) {
     }
 }
 
+/// A stall can make lease time fall behind the measured time, but never run ahead of it.
+fn assert_lease_kept_pace(advanced_ms: u64, since: Instant, tolerance_ms: u64) {
+    let [advanced, tolerance] = [advanced_ms, tolerance_ms].map(Duration::from_millis);
+    let elapsed = since.elapsed();
+    assert!(
+        advanced < elapsed + tolerance && elapsed < advanced + speed_bound(tolerance),
+        "lease time advanced by {advanced:?} in {elapsed:?}"
+    );
+}
+
 /// The leader's wall clock strobes by an hour in both directions.
 #[tokio::test(flavor = "multi_thread")]
 async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, clocks) = cluster(data_dir.path()).await;
+    let (mut cluster, clocks) = cluster(data_dir.path(), Options::steady()).await;
     let (id, term) = cluster.leader().await;
     let group = cluster.group(id).clone();
     let leader_clock = &clocks[usize::try_from(id - 1).expect("fits in usize")];
@@ -76,12 +89,14 @@ async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time
         let (now, wall_now) = (group.due_time(), SystemClock.wall_ms());
         assert!(now >= due, "due time decreased from {due} to {now}");
         assert!(now <= wall_now, "due time is {} ms early", now - wall_now);
-        assert!(wall_now - now < 2_000, "due time is {} ms late", wall_now - now);
+        assert!(
+            Duration::from_millis(wall_now - now) < speed_bound(Duration::from_secs(2)),
+            "due time is {} ms late",
+            wall_now - now
+        );
         due = now;
     }
-    let elapsed = u64::try_from(started_at.elapsed().as_millis()).expect("fits in u64");
-    let advanced = group.lease_now() - lease;
-    assert!(advanced.abs_diff(elapsed) < 100, "lease time advanced by {advanced} ms in {elapsed} ms");
+    assert_lease_kept_pace(group.lease_now() - lease, started_at, 100);
     assert_eq!(cluster.leader().await, (id, term), "no election");
     assert_monotonic(&times(&cluster, id));
     cluster.stop().await;
@@ -91,7 +106,7 @@ async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time
 #[tokio::test(flavor = "multi_thread")]
 async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, clocks) = cluster(data_dir.path()).await;
+    let (mut cluster, clocks) = cluster(data_dir.path(), Options::default()).await;
     clocks[1].set(5_000);
     clocks[2].set(-5_000);
     let (mut leaders, mut killed) = (std::collections::BTreeSet::new(), 0);
@@ -119,9 +134,7 @@ async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() 
     let last = cluster.propose_anywhere(b"end").await;
     assert!(leaders.len() > 1 && killed == 2, "leaders: {leaders:?}");
     let (id, _) = cluster.leader().await;
-    let elapsed = u64::try_from(started_at.elapsed().as_millis()).expect("fits in u64");
-    let advanced = cluster.group(id).lease_now() - lease;
-    assert!(advanced.abs_diff(elapsed) < 500, "lease time advanced by {advanced} ms in {elapsed} ms");
+    assert_lease_kept_pace(cluster.group(id).lease_now() - lease, started_at, 500);
     cluster.applied(last.id.index.0).await;
     let all: Vec<_> = (1..=3).map(|id| times(&cluster, id)).collect();
     assert!(all[0].len() >= 81, "{} frames", all[0].len());
@@ -147,8 +160,9 @@ async fn restart_the_quorum(cluster: &mut Cluster) -> (u64, u64, Term) {
         cluster.start(id).await.expect("starts again");
         cluster.isolate(ahead);
     }
-    let (leader, term) = cluster.leader_after(term).await;
-    cluster.propose(leader, term, b"after").await.expect("commits");
+    cluster.leader_after(term).await;
+    cluster.propose_anywhere(b"after").await;
+    let (leader, term) = cluster.leader().await;
     (ahead, leader, term)
 }
 
@@ -164,12 +178,21 @@ fn lead_over(cluster: &Cluster, leader: u64) -> impl Fn(&RaftGroup) -> u128 + us
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_leads() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, _) = cluster(data_dir.path()).await;
-    let (ahead, leader, _) = restart_the_quorum(&mut cluster).await;
+    let (mut cluster, _) = cluster(data_dir.path(), Options::default()).await;
+    let (ahead, leader, term) = restart_the_quorum(&mut cluster).await;
     let lead = lead_over(&cluster, leader);
     cluster.heal();
-    let deadline = Instant::now() + Duration::from_secs(10);
-    cluster.group(leader).transfer_leadership(Some(ahead), deadline).await.expect("transfers");
+    let deadline = soon();
+    // With short timers, another member can win the election that a transfer starts.
+    loop {
+        let (current, _) = cluster.leader_after(Term(term.0 - 1)).await;
+        if current == ahead {
+            break;
+        }
+        let result = cluster.group(current).transfer_leadership(Some(ahead), deadline).await;
+        assert!(Instant::now() < deadline, "not transferred: {result:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     let last = cluster.propose_anywhere(b"end").await;
     assert!(lead(cluster.group(ahead)) < 100, "{} ms ahead", lead(cluster.group(ahead)));
     cluster.applied(last.id.index.0).await;
@@ -180,7 +203,7 @@ async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_leads()
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_votes() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, _) = cluster(data_dir.path()).await;
+    let (mut cluster, _) = cluster(data_dir.path(), Options::default()).await;
     let (_, leader, term) = restart_the_quorum(&mut cluster).await;
     let lead = lead_over(&cluster, leader);
     cluster.kill(leader).await;

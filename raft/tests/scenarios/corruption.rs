@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_store::fs::{CrashingFs, FileSystem};
 use mq_store::{LogIndex, StoreError};
+use mq_timing::speed_bound;
 
 use super::purge::fill;
-use super::snapshots::until;
+use super::support::{soon, until};
 
 /// Flips a bit in the body of the frame at `offset` on member `id`.
 fn flip_bit(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
@@ -30,6 +31,9 @@ async fn filled_cluster(members: u64, dir: &std::path::Path) -> (Cluster, u64, u
 }
 
 async fn filled_cluster_with(members: u64, dir: &std::path::Path, options: Options) -> (Cluster, u64, u64) {
+    // Smaller groups cannot restart a member without an election timeout.
+    let timers = if members < 3 { Options::default().timers } else { Options::steady().timers };
+    let options = Options { timers, ..options };
     let cluster = Cluster::started(members, dir.to_path_buf(), options).await.expect("starts");
     let mut last = 0;
     for number in 0..60_u32 {
@@ -85,7 +89,7 @@ async fn corrupt_single_member_fails_to_start_and_reports_the_location() {
     let before = std::fs::read(&path).expect("readable");
     let started_at = Instant::now();
     let error = cluster.start(1).await.expect_err("corrupt").to_string();
-    assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
+    assert!(started_at.elapsed() < speed_bound(Duration::from_secs(5)), "fails without waiting for a peer");
     assert!(error.contains(&path.display().to_string()), "{error}");
     assert_eq!(std::fs::read(&path).expect("readable"), before, "the files are unchanged");
     cluster.stop().await;
@@ -97,7 +101,6 @@ async fn leader_that_reads_corruption_steps_down_and_is_repaired_online() {
     let (mut cluster, last, offset) = filled_cluster_with(3, dir.path(), small_ring()).await;
     // The lowest id campaigns first when the next leader dies, if it is eligible.
     let (leader, _) = cluster.leader().await;
-    let soon = || Instant::now() + Duration::from_secs(5);
     if leader != 1 {
         cluster.group(leader).transfer_leadership(Some(1), soon()).await.expect("the target is caught up");
     }
@@ -156,7 +159,7 @@ async fn new_member_gets_the_whole_log_despite_corruption_on_the_leader() {
     let (leader, term) = cluster.leader().await;
     flip_bit(&cluster, leader, offset);
     let fourth = cluster.joining().await.expect("starts");
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = soon();
     cluster.group(leader).add_learner("b4", &cluster.address(fourth), deadline).await.expect("added");
     cluster.applied(last).await;
     let (_, newer) = cluster.leader_after(term).await;
@@ -172,7 +175,7 @@ async fn added_member_repairs_its_log_at_startup() {
     let (mut cluster, last, offset) = filled_cluster(3, dir.path()).await;
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = soon();
     cluster.group(leader).add_learner("b4", &cluster.address(fourth), deadline).await.expect("added");
     cluster.applied(last).await;
     cluster.kill(fourth).await;
@@ -205,7 +208,7 @@ async fn unreadable_blocks_are_repaired_without_stopping_a_member() {
     assert!(matches!(found, StoreError::Damaged { .. }), "{found}");
     let (next, _) = cluster.leader_after(term).await;
     assert_ne!(next, leader, "leadership is transferred");
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = soon();
     while let Err(error) = read() {
         assert!(Instant::now() < deadline, "not repaired: {error}");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -266,7 +269,7 @@ async fn a_member_that_lost_its_last_entries_gets_them_again_from_the_same_leade
         let last = fill(&cluster, "last", 1).await;
         let matched =
             || cluster.group(leader).members().iter().all(|member| member.matched == Some(LogIndex(last)));
-        until("all members match the last entry", 10, matched).await;
+        until("all members match the last entry", matched).await;
         cluster.kill(follower).await;
         if older_copy {
             let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("the segment opens");

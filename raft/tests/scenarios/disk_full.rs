@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use mq_raft::testkit::{Cluster, Options};
+use mq_raft::testkit::Cluster;
 use mq_raft::{CapacityCheck, CapacityExceeded, ProposeError};
+
+use crate::support::{soon, steady_unless_timed};
 
 #[derive(Default)]
 struct FakeCapacity {
@@ -33,7 +35,7 @@ impl CapacityCheck for FakeCapacity {
 async fn full_member_accepts_no_entries_keeps_its_vote_and_catches_up() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+        Cluster::started(3, dir.path().to_path_buf(), steady_unless_timed()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     let capacities: Vec<Arc<FakeCapacity>> = (1..=3).map(|_| Arc::default()).collect();
     for (id, capacity) in (1..=3).zip(&capacities) {
@@ -60,7 +62,7 @@ async fn full_member_accepts_no_entries_keeps_its_vote_and_catches_up() {
     capacities[leader as usize - 1].propose.store(true, Ordering::Relaxed);
     let group = cluster.group(leader);
     let item = || vec![mq_store::item::EncodedItem::new(1, 0, 1, &[b"x"])];
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = soon();
     let rejected = group.propose(term, item(), deadline).await.expect_err("disk full");
     assert!(rejected.certainly_not_stored(), "{rejected}");
     assert!(

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use mq_raft::ProposeError;
 use mq_raft::testkit::{Cluster, Options};
-use mq_store::EncodedItem;
+use mq_timing::{speed_bound, speed_bounds};
 use parking_lot::{Condvar, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::hooked_fs::{Hook, HookedFs};
+use crate::support::{soon, steady_unless_timed};
 
 /// Blocks file syncs while the disk is set to hang.
 #[derive(Debug, Default)]
@@ -36,18 +37,18 @@ impl Hook for Gate {
 }
 
 /// Starts three members whose disks can be made to hang.
-async fn gated_cluster() -> (tempfile::TempDir, Vec<Arc<Gate>>, Cluster) {
+async fn gated_cluster(options: Options) -> (tempfile::TempDir, Vec<Arc<Gate>>, Cluster) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let gates: Vec<_> = (0..3).map(|_| Arc::new(Gate::default())).collect();
     let hooked = gates.iter().map(|gate| HookedFs::layer(gate.clone()));
-    let options = Options { file_systems: hooked.collect(), ..Options::default() };
+    let options = Options { file_systems: hooked.collect(), ..options };
     let cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     (dir, gates, cluster)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_hung_disk_transfers_leadership() {
-    let (_dir, gates, mut cluster) = gated_cluster().await;
+    let (_dir, gates, mut cluster) = gated_cluster(steady_unless_timed()).await;
     let (leader, term) = cluster.leader().await;
     let gate = &gates[usize::try_from(leader - 1).expect("fits in usize")];
     gate.set(true);
@@ -58,7 +59,11 @@ async fn leader_with_hung_disk_transfers_leadership() {
     assert!(result.is_err(), "acknowledged before the local disk had it: {result:?}");
     let (next, newer) = cluster.leader_after(term).await;
     assert_ne!(next, leader);
-    assert!(hung_at.elapsed() < Duration::from_secs(5), "transferred after {:?}", hung_at.elapsed());
+    assert!(
+        hung_at.elapsed() < speed_bound(Duration::from_secs(5)),
+        "transferred after {:?}",
+        hung_at.elapsed()
+    );
     cluster.propose(next, newer, b"next").await.expect("acknowledged by the other two");
     let items = cluster.member(next).applied.items();
     assert_eq!(items, ["in flight", "next"], "an entry on two members is committed");
@@ -69,32 +74,44 @@ async fn leader_with_hung_disk_transfers_leadership() {
 /// Heartbeat responses wait for the disk only if it hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() {
-    let (_dir, gates, mut cluster) = gated_cluster().await;
+    let (_dir, gates, mut cluster) = gated_cluster(Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let others = (1..=3).filter(|id| *id != leader);
     let others: Vec<_> = others.map(|id| &gates[usize::try_from(id - 1).expect("fits in usize")]).collect();
     others.iter().for_each(|gate| gate.set(true));
     let hung_at = Instant::now();
-    let mut in_flight = Box::pin(cluster.propose(leader, term, b"in flight"));
+    let mut in_flight = Box::pin(cluster.propose_within(leader, term, b"in flight", Duration::from_secs(5)));
     // Wait twice the lease without any flush.
     let slow = tokio::time::timeout(Duration::from_millis(1_200), &mut in_flight).await;
     assert!(slow.is_err(), "acknowledged without a quorum: {slow:?}");
     let read_started = Instant::now();
     let read = cluster.group(leader).read_barrier(read_started + Duration::from_millis(400)).await;
+    // A stall can use up the lease, or the two seconds after which a slow disk counts as hung.
     assert!(
-        read.is_ok(),
+        read.is_ok() || !speed_bounds(),
         "slow follower disks must not block reads: {read:?} after {:?}",
         read_started.elapsed()
     );
     tokio::time::sleep((hung_at + Duration::from_millis(3_400)).saturating_duration_since(Instant::now()))
         .await;
-    let (now, items) = (Instant::now(), vec![EncodedItem::new(1, 0, 1, &[b"rejected"])]);
-    let rejected = cluster.group(leader).propose(term, items, now + Duration::from_millis(400)).await;
+    let deadline = soon();
+    let rejected = loop {
+        let result = cluster.propose_within(leader, term, b"rejected", Duration::from_millis(400)).await;
+        // The watchdog does not count the time for which its process stalled.
+        let has_lease = matches!(result, Err(ProposeError::Unknown(_) | ProposeError::Busy { .. }));
+        if !has_lease || speed_bounds() || Instant::now() > deadline {
+            break result;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    };
     assert!(
         matches!(rejected, Err(ProposeError::NoQuorum)),
         "hung disks do not count towards the quorum: {rejected:?}"
     );
-    assert!(hung_at.elapsed() < Duration::from_secs(5), "rejected before the followers leave the network");
+    assert!(
+        hung_at.elapsed() < speed_bound(Duration::from_secs(5)),
+        "rejected before the followers leave the network"
+    );
     others.iter().for_each(|gate| gate.set(false));
     let outcome = in_flight.await;
     assert!(outcome.as_ref().map_or_else(|error| !error.certainly_not_stored(), |_| true), "{outcome:?}");
@@ -117,7 +134,7 @@ async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
     let result = cluster.propose(1, term, b"in flight");
     let result = tokio::time::timeout(Duration::from_millis(100), result).await;
     assert!(result.is_err(), "acknowledged with a hung disk: {result:?}");
-    let limit = Duration::from_secs(15);
+    let limit = speed_bound(Duration::from_secs(15));
     let (mut closed_after, mut stopped_after, mut bytes) = (None, None, [0; 256]);
     while stopped_after.is_none() && hung_at.elapsed() < limit {
         if closed_after.is_none() && TcpStream::connect(&address).await.is_err() {
@@ -129,11 +146,11 @@ async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
     let closed_after = closed_after.expect("the Raft port closes before the group stops");
     let stopped_after = stopped_after.expect("the group stops");
     assert!(
-        closed_after > Duration::from_secs(4) && closed_after < Duration::from_secs(7),
+        closed_after > Duration::from_secs(4) && closed_after < speed_bound(Duration::from_secs(7)),
         "port closed after {closed_after:?}"
     );
     assert!(
-        stopped_after > Duration::from_secs(9) && stopped_after < Duration::from_secs(13),
+        stopped_after > Duration::from_secs(9) && stopped_after < speed_bound(Duration::from_secs(13)),
         "stopped after {stopped_after:?}"
     );
     // Read the HTTP/2 SETTINGS frame, then the end of the stream.

@@ -1,7 +1,7 @@
 //! A replica whose committed log diverges stops.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Fatal, GroupState};
@@ -10,7 +10,7 @@ use mq_store::{
     LogEntry, LogIndex, OsFileSystem, StoreError,
 };
 
-use super::snapshots::until;
+use crate::support::until;
 
 /// Replaces an entry's body, keeping its id and a valid chain, and truncates the entries after it.
 fn replace_entry(dir: &std::path::Path, id: EntryId) {
@@ -43,7 +43,7 @@ fn replace_entry(dir: &std::path::Path, id: EntryId) {
 async fn diverged_replica_stops_with_code_71_and_the_others_continue() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+        Cluster::started(3, dir.path().to_path_buf(), Options::steady()).await.expect("three members");
     let (leader, _) = cluster.leader().await;
     let last = cluster.propose_anywhere(b"the same everywhere").await.id;
     cluster.applied(last.index.0).await;
@@ -53,11 +53,7 @@ async fn diverged_replica_stops_with_code_71_and_the_others_continue() {
     tokio::task::spawn_blocking(move || replace_entry(&data_dir, last)).await.expect("replaced");
     cluster.propose_anywhere(b"behind it").await;
     cluster.start(follower).await.expect("its log is self-consistent");
-    let deadline = Instant::now() + Duration::from_secs(8);
-    while cluster.member(follower).fatal.lock().is_none() {
-        assert!(Instant::now() < deadline, "the divergence was not detected");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until("the divergence is detected", || cluster.member(follower).fatal.lock().is_some()).await;
     let fatal = cluster.member(follower).fatal.lock().clone().expect("a fatal error");
     assert!(matches!(fatal, Fatal::Divergence { .. }), "{fatal}");
     assert_eq!(fatal.exit().code(), 71);
@@ -74,7 +70,7 @@ async fn a_member_does_not_acknowledge_an_id_that_it_holds_with_other_content() 
     let cases = [(0, 1 << 20), (1, 1 << 20), (1, 0)].map(async |(ahead, ring_bytes)| {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut cluster =
-            Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+            Cluster::started(3, dir.path().to_path_buf(), Options::steady()).await.expect("three members");
         let last = cluster.propose_anywhere(b"the same everywhere").await.id;
         cluster.applied(last.index.0).await;
         let (leader, term) = cluster.leader().await;
@@ -94,7 +90,7 @@ async fn a_member_does_not_acknowledge_an_id_that_it_holds_with_other_content() 
                 tokio::time::timeout(Duration::from_secs(2), cluster.propose(leader, term, b"new")).await;
             assert!(!matches!(new, Ok(Ok(_))), "acknowledged with one copy");
         }
-        until("the member stops", 10, || cluster.member(stale).fatal.lock().is_some()).await;
+        until("the member stops", || cluster.member(stale).fatal.lock().is_some()).await;
         let fatal = cluster.member(stale).fatal.lock().clone().expect("stopped");
         assert!(matches!(fatal, Fatal::Divergence { .. }), "{fatal}");
         cluster.stop().await;

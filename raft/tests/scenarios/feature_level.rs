@@ -7,11 +7,7 @@ use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Fatal, MemberError, ProposeError, StartError};
 use mq_store::item::EncodedItem;
 
-use crate::support::until;
-
-fn deadline() -> Instant {
-    Instant::now() + Duration::from_secs(10)
-}
+use crate::support::{soon, until};
 
 /// Starts or restarts a member as a release that supports levels up to `max`.
 async fn run_as(cluster: &mut Cluster, number: u64, max: u32) -> Result<(), StartError> {
@@ -27,12 +23,13 @@ async fn formed_cluster(dir: &Path, supported: &[u32], options: Options) -> Clus
     for (number, max) in (1..).zip(supported) {
         run_as(&mut cluster, number, *max).await.expect("starts");
     }
+    cluster.formed().await;
     cluster.applied(cluster.propose_anywhere(b"first").await.id.index.0).await;
     cluster
 }
 
 async fn raise(cluster: &Cluster, level: u32) -> Result<(), String> {
-    let deadline = deadline();
+    let deadline = soon();
     loop {
         match cluster.group(cluster.leader().await.0).raise_feature_level(level, deadline).await {
             Ok(_) => return Ok(()),
@@ -48,13 +45,13 @@ async fn propose_version(cluster: &Cluster, version: u16) -> Result<u64, Propose
     cluster.propose_anywhere(b"a quorum responds").await;
     let (leader, term) = cluster.leader().await;
     let items = vec![EncodedItem::new(1, 0, version, &[b"versioned"])];
-    Ok(cluster.group(leader).propose(term, items, deadline()).await?.id.index.0)
+    Ok(cluster.group(leader).propose(term, items, soon()).await?.id.index.0)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_stays_at_its_initial_level_until_it_is_raised() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut cluster = formed_cluster(dir.path(), &[2, 2, 1], Options::default()).await;
+    let mut cluster = formed_cluster(dir.path(), &[2, 2, 1], Options::steady()).await;
     assert!(raise(&cluster, 2).await.expect_err("too old").ends_with(": b3 supports only level 1"));
     cluster.kill(3).await;
     assert!(raise(&cluster, 2).await.expect_err("down").contains("b3 is unreachable"));
@@ -83,11 +80,11 @@ async fn an_old_learner_blocks_a_raise_and_cannot_return_after_it() {
     run_as(&mut cluster, 1, 2).await.expect("upgraded");
     cluster.leader().await;
     let (leader, address) = (cluster.group(1), cluster.address(old));
-    let added = leader.add_learner("b2", &address, deadline()).await.expect("added at level 1");
+    let added = leader.add_learner("b2", &address, soon()).await.expect("added at level 1");
     assert!(raise(&cluster, 2).await.expect_err("too old").contains("b2 supports only level 1"));
-    leader.remove(added.id, deadline()).await.expect("removed");
+    leader.remove(added.id, soon()).await.expect("removed");
     raise(&cluster, 2).await.expect("raised");
-    let error = leader.add_learner("b2", &address, deadline()).await.expect_err("too old").to_string();
+    let error = leader.add_learner("b2", &address, soon()).await.expect_err("too old").to_string();
     assert!(error.contains("supports only feature level 1, the group is at 2"), "{error}");
     cluster.stop().await;
 }
@@ -119,8 +116,7 @@ async fn a_member_that_missed_the_level_stops_when_its_leader_reaches_it() {
     // The invitation passes this fault; log entries do not.
     let next_id = mq_raft::LATER_IDS + cluster.group(1).status().last.expect("entries").0 + 1;
     cluster.member(1).transport.as_ref().expect("running").faults().cut(next_id);
-    let added =
-        cluster.group(1).add_learner("b2", &cluster.address(joiner), deadline()).await.expect("added");
+    let added = cluster.group(1).add_learner("b2", &cluster.address(joiner), soon()).await.expect("added");
     assert_eq!(added.id, next_id);
     until("the log is open", || cluster.group(joiner).log().is_some()).await;
     run_as(&mut cluster, joiner, 1).await.expect("its directory records no level");

@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Lost, ProposeError, RaftGroup};
 use mq_store::{EncodedItem, Term};
+use mq_timing::{speed_bound, speed_bounds};
+
+use crate::support::soon;
 
 /// Records every (term, leader) pair that a member reports.
 async fn record_leaders(group: RaftGroup, stop: Arc<AtomicBool>) -> Vec<(Term, u64)> {
@@ -38,7 +41,7 @@ async fn no_term_has_two_leaders_across_partitions() {
     for round in 0..3u32 {
         let (leader, at) = cluster.leader_after(term).await;
         term = at;
-        cluster.propose(leader, term, &round.to_le_bytes()).await.ok();
+        cluster.propose_within(leader, term, &round.to_le_bytes(), Duration::from_secs(5)).await.ok();
         cluster.isolate(leader);
         cluster.leader_after(term).await;
         cluster.heal();
@@ -61,13 +64,12 @@ async fn no_term_has_two_leaders_across_partitions() {
 async fn proposal_for_an_old_term_is_rejected_by_a_reelected_leader() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+        Cluster::started(3, dir.path().to_path_buf(), Options::steady()).await.expect("three members");
     let (first, old) = cluster.leader().await;
-    let deadline = || Instant::now() + Duration::from_secs(5);
-    cluster.group(first).transfer_leadership(None, deadline()).await.expect("transferred");
+    cluster.group(first).transfer_leadership(None, soon()).await.expect("transferred");
     let (second, middle) = cluster.leader_after(old).await;
     assert_ne!(first, second);
-    cluster.group(second).transfer_leadership(Some(first), deadline()).await.expect("transferred back");
+    cluster.group(second).transfer_leadership(Some(first), soon()).await.expect("transferred back");
     let (third, new) = cluster.leader_after(middle).await;
     assert_eq!(third, first);
     for stale in [old, middle] {
@@ -92,7 +94,7 @@ async fn without_quorum_proposals_fail_with_typed_errors() {
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     cluster.isolate(leader);
-    let end = Instant::now() + Duration::from_secs(3);
+    let end = Instant::now() + speed_bound(Duration::from_secs(3));
     let mut rejected = false;
     while Instant::now() < end && !rejected {
         let item = EncodedItem::new(1, 0, 1, &[b"lost"]);
@@ -100,6 +102,10 @@ async fn without_quorum_proposals_fail_with_typed_errors() {
         match cluster.group(leader).propose(term, vec![item], deadline).await {
             Ok(proposed) => panic!("acknowledged without a majority: {proposed:?}"),
             Err(ProposeError::NoQuorum) => rejected = true,
+            // The deadline passed before the proposal entered a frame.
+            Err(ProposeError::Busy { .. }) if !speed_bounds() => {
+                tokio::time::sleep(Duration::from_millis(10)).await
+            }
             Err(error) => {
                 assert_eq!(error, ProposeError::Unknown(Lost::Deadline), "proposed before the lease expired")
             }

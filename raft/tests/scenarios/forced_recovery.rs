@@ -9,7 +9,7 @@ use mq_raft::{Fatal, GroupConfig, MakeApply, StartError};
 use mq_runtime::random::Random;
 use mq_store::fs::{CrashingFs, Failure, FileSystem};
 
-use crate::support::{soon, until, voters};
+use crate::support::{shorten_timers, soon, until, voters};
 
 const CHECKPOINT_EVERY: u64 = 4;
 const ITEMS: usize = 10;
@@ -33,13 +33,14 @@ async fn lose_majority(mut cluster: Cluster, fs: &CrashingFs) -> (Cluster, Crash
     }
     until("member 1 has every item", || cluster.member(1).applied.items().len() == ITEMS).await;
     cluster.stop().await;
+    shorten_timers(&mut cluster);
     (cluster, fs.kill())
 }
 
 fn options(fs: &CrashingFs) -> Options {
     let disks = [fs.clone(), CrashingFs::new(), CrashingFs::new(), CrashingFs::new()];
     let file_systems = disks.map(|disk| Arc::new(disk) as Arc<dyn FileSystem>).to_vec();
-    Options { file_systems, checkpoint_every: Some(CHECKPOINT_EVERY), ..Options::default() }
+    Options { file_systems, checkpoint_every: Some(CHECKPOINT_EVERY), ..Options::steady() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

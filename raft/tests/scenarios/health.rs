@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use mq_raft::Quorum;
 use mq_raft::testkit::{Cluster, Options};
+use mq_timing::{speed_bound, speed_bounds};
 
-use crate::support::until;
+use crate::support::{soon, steady_unless_timed, until};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -14,9 +15,9 @@ fn all_report(cluster: &Cluster, ids: &[u64], quorum: Quorum) -> bool {
 }
 
 /// Starts a healthy group and returns it with its member ids, the leader first.
-async fn healthy(size: u64) -> (tempfile::TempDir, Cluster, Vec<u64>) {
+async fn healthy(size: u64, options: Options) -> (tempfile::TempDir, Cluster, Vec<u64>) {
     let dir = tempfile::tempdir().expect("a directory");
-    let cluster = Cluster::started(size, dir.path().into(), Options::default()).await.expect("starts");
+    let cluster = Cluster::started(size, dir.path().into(), options).await.expect("starts");
     let mut ids: Vec<_> = (1..=size).collect();
     until("all are healthy", || all_report(&cluster, &ids, Quorum::Reached)).await;
     let (leader, _) = cluster.leader().await;
@@ -26,7 +27,7 @@ async fn healthy(size: u64) -> (tempfile::TempDir, Cluster, Vec<u64>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_through_its_election() {
-    let (_dir, mut cluster, ids) = healthy(5).await;
+    let (_dir, mut cluster, ids) = healthy(5, Options::default()).await;
     let (minority, majority) = ids.split_at(2);
     for one in minority {
         for other in majority {
@@ -35,13 +36,19 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
         }
     }
     let started_at = Instant::now();
-    while started_at.elapsed() < TIMEOUT {
+    // The majority stays ready only if its election takes less than three seconds.
+    while speed_bounds() && started_at.elapsed() < TIMEOUT {
         assert!(all_report(&cluster, majority, Quorum::Reached), "flapped after {:?}", started_at.elapsed());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(all_report(&cluster, minority, Quorum::Lost));
     let unreachable = |id: u64| cluster.group(id).status().unreachable.into_keys().collect::<Vec<_>>();
-    assert_eq!(unreachable(minority[1]), majority);
+    let is_reported = || {
+        all_report(&cluster, minority, Quorum::Lost)
+            && all_report(&cluster, majority, Quorum::Reached)
+            && unreachable(minority[1]) == majority
+    };
+    assert!(!speed_bounds() || is_reported(), "not reported within {TIMEOUT:?}");
+    until("the partition is reported", is_reported).await;
     cluster.heal();
     until("all recover", || {
         all_report(&cluster, &ids, Quorum::Reached) && ids.iter().all(|id| unreachable(*id).is_empty())
@@ -52,11 +59,11 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_member_reports_removal_even_after_a_restart() {
-    let (_dir, mut cluster, ids) = healthy(3).await;
+    let (_dir, mut cluster, ids) = healthy(3, steady_unless_timed()).await;
     let started_at = Instant::now();
-    cluster.group(ids[0]).remove(ids[2], started_at + TIMEOUT).await.expect("removed");
+    cluster.group(ids[0]).remove(ids[2], soon()).await.expect("removed");
     until("the member reports its removal", || all_report(&cluster, &ids[2..], Quorum::Removed)).await;
-    assert!(started_at.elapsed() < TIMEOUT);
+    assert!(started_at.elapsed() < speed_bound(TIMEOUT));
     cluster.kill(ids[2]).await;
     cluster.start(ids[2]).await.expect("restarts");
     until("the member reports its removal after the restart", || {

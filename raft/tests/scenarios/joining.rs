@@ -8,10 +8,10 @@ use mq_raft::{GroupState, LATER_IDS, MemberError, Transport};
 use mq_runtime::exit::Exit;
 
 use super::purge::{fill, options, wait_for_log_start};
-use super::support::{soon, until, voters};
+use super::support::{restart_with_short_timers, soon, until, voters};
 
 async fn filled_cluster(n: u64, dir: &tempfile::TempDir) -> (Cluster, u64) {
-    let options = Options { segment_size: 64 << 10, ..Options::default() };
+    let options = Options { segment_size: 64 << 10, ..Options::steady() };
     let cluster = Cluster::started(n, dir.path().to_path_buf(), options).await.expect("all members start");
     let mut last = 0;
     for number in 0..40_u32 {
@@ -22,7 +22,7 @@ async fn filled_cluster(n: u64, dir: &tempfile::TempDir) -> (Cluster, u64) {
 }
 
 /// Promotes the learner once it has caught up and the change that added it has finished.
-async fn promote_when_ready(cluster: &Cluster, leader: u64, id: u64) {
+pub async fn promote_when_ready(cluster: &Cluster, leader: u64, id: u64) {
     let deadline = soon();
     while let Err(rejected) = cluster.group(leader).promote(id, soon()).await {
         let retryable = matches!(
@@ -109,6 +109,7 @@ async fn wiped_member_does_not_vote_and_no_acknowledged_entry_is_lost() {
     let [isolated, wiped] = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
         panic!("three members")
     };
+    restart_with_short_timers(&mut cluster, isolated).await;
     cluster.isolate(isolated);
     let marker_index =
         cluster.propose(leader, term, b"m").await.expect("acknowledged by two members").id.index.0;

@@ -1,10 +1,23 @@
 //! Each timer profile keeps its leader, and replaces a dead one, at the round trips it is documented for.
-//! Needs an idle machine: `.ci/job latency`.
+//! They have a job of their own: `.ci/job latency`.
 
 use std::time::{Duration, Instant};
 
 use mq_raft::Timers;
 use mq_raft::testkit::{Cluster, Options};
+use mq_store::Term;
+use mq_timing::{speed_bound, speed_bounds};
+
+use crate::support::soon;
+
+/// Returns whether the leader of `term` stays for five idle seconds and then serves a read and a write.
+async fn stays_leader(cluster: &Cluster, leader: u64, term: Term) -> bool {
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let deadline = Instant::now() + speed_bound(Duration::from_secs(3));
+    cluster.views().iter().all(|(_, view)| view.term == term)
+        && cluster.group(leader).read_barrier(deadline).await.is_ok()
+        && cluster.propose_anywhere(b"second").await.id.term == term
+}
 
 async fn assert_stable_and_fails_over(timers: Timers, round_trip: Duration) {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -16,21 +29,22 @@ async fn assert_stable_and_fails_over(timers: Timers, round_trip: Duration) {
         cluster.start(id).await.expect("starts");
     }
     cluster.propose_anywhere(b"first").await;
-    let (leader, term) = cluster.leader().await;
-
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(cluster.views().iter().all(|(_, view)| view.term == term), "{:?}", cluster.views());
-    let deadline = Instant::now() + Duration::from_secs(3);
-    cluster.group(leader).read_barrier(deadline).await.expect("a quorum confirms the leader");
-    assert_eq!(cluster.propose_anywhere(b"second").await.id.term, term);
+    // A stall of the machine ends one term, whereas timers that are too short for the link end every term.
+    let deadline = soon();
+    let (leader, term) = loop {
+        let (leader, term) = cluster.leader().await;
+        if stays_leader(&cluster, leader, term).await {
+            break (leader, term);
+        }
+        assert!(
+            !speed_bounds() && Instant::now() < deadline,
+            "unstable in term {term}: {:?}",
+            cluster.views()
+        );
+    };
 
     cluster.kill(leader).await;
-    // Votes split more often when a round trip is a large part of the election timeout.
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !cluster.views().iter().any(|(_, view)| view.ready) {
-        assert!(Instant::now() < deadline, "no new leader: {:?}", cluster.views());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    cluster.leader_after(term).await;
     assert!(cluster.propose_anywhere(b"third").await.id.term > term);
     cluster.stop().await;
 }

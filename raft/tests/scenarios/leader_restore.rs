@@ -11,6 +11,8 @@ use mq_raft::Timers;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_store::{LogIndex, Term};
 
+use crate::support::shorten_timers;
+
 /// The result after all members were killed and the leader lost its last entry.
 struct Outcome {
     logs_equal: bool,
@@ -21,7 +23,7 @@ struct Outcome {
 
 async fn crash_and_lose_leader_tail(leader_restore: bool) -> Outcome {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut options = Options { leader_restore, ..Options::default() };
+    let mut options = Options { leader_restore, ..Options::steady() };
     if leader_restore {
         // The old leader resumes immediately; no other member may campaign meanwhile.
         let seconds = Duration::from_secs;
@@ -47,19 +49,24 @@ async fn crash_and_lose_leader_tail(leader_restore: bool) -> Outcome {
     file.write_all(&[0; 256]).expect("zeroed");
     file.sync_all().expect("synced");
 
+    if !leader_restore {
+        shorten_timers(&mut cluster);
+    }
     cluster.start(leader).await.expect("restart");
     for other in (1..=3).filter(|id| *id != leader) {
         cluster.start(other).await.expect("restart");
     }
     // Two more entries: the first may take the lost one's id, the second continues its chain.
     let (new_leader, term) = cluster.leader_after(Term(0)).await;
-    let second = cluster.propose(new_leader, term, b"second").await;
-    let third = cluster.propose(new_leader, term, b"third").await;
+    let second = cluster.propose_within(new_leader, term, b"second", Duration::from_secs(1)).await;
+    let third = cluster.propose_within(new_leader, term, b"third", Duration::from_secs(1)).await;
     let trace = format!(
         "{leader} then {new_leader} in {term}; first {:?}, second {second:?}, third {third:?}",
         first.id
     );
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    if !leader_restore {
+        cluster.applied(cluster.propose_anywhere(b"last").await.id.index.0).await;
+    }
     let stopped = cluster.members.iter().any(|m| m.fatal.lock().is_some());
     let logs = cluster.logs();
     let shortest = logs.iter().filter_map(|log| log.last()).map(|id| id.index.0).min().unwrap_or(0);

@@ -7,13 +7,15 @@ use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Limits, ProposeError};
 use mq_store::EncodedItem;
 
+use crate::support::soon;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_proposals_share_frames_and_get_their_own_results() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
+        Cluster::started(3, dir.path().to_path_buf(), Options::steady()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
-    let deadline = Instant::now() + Duration::from_secs(8);
+    let deadline = soon();
     let proposals = (0..600u32).map(|number| {
         let group = cluster.group(leader).clone();
         let items = [number, number].map(|n| EncodedItem::new(1, 0, 1, &[&n.to_le_bytes()])).to_vec();
@@ -41,7 +43,7 @@ async fn concurrent_proposals_share_frames_and_get_their_own_results() {
 
     let follower = if leader == 1 { 2 } else { 1 };
     let latest = cluster.propose(leader, term, b"latest").await.expect("acknowledged");
-    let barrier = cluster.group(follower).read_barrier(Instant::now() + Duration::from_secs(5)).await;
+    let barrier = cluster.group(follower).read_barrier(soon()).await;
     assert!(barrier.expect("the leader confirms") >= latest.id.index);
     assert!(cluster.member(follower).applied.items().iter().any(|item| *item == "latest"));
     cluster.stop().await;
@@ -51,7 +53,7 @@ async fn concurrent_proposals_share_frames_and_get_their_own_results() {
 async fn proposals_above_the_byte_limit_are_rejected_immediately() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let limits = Limits { uncommitted_bytes: 64 << 10, ..Limits::default() };
-    let options = Options { limits, ..Options::default() };
+    let options = Options { limits, ..Options::steady() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     cluster.isolate(leader);

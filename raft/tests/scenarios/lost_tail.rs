@@ -12,7 +12,7 @@ use mq_store::fs::replaced::copy_dir;
 use mq_store::rollback::Rollback;
 use tempfile::TempDir;
 
-use super::snapshots::until;
+use crate::support::{shorten_timers, until};
 
 const MESSAGE: &[u8] = &[b'M'; 2_000];
 /// Longer than an election takes with the test timers.
@@ -44,7 +44,8 @@ fn inject(cluster: &Cluster, id: u64, frame: &Range<u64>, fault: Fault) {
 /// Starts a group; returns it with the leader and two followers.
 async fn started(members: u64, options: Options) -> (TempDir, Cluster, [u64; 3]) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let cluster = Cluster::started(members, dir.path().to_path_buf(), options).await.expect("starts");
+    let mut cluster = Cluster::started(members, dir.path().to_path_buf(), options).await.expect("starts");
+    shorten_timers(&mut cluster);
     cluster.applied(cluster.propose_anywhere(b"before").await.id.index.0).await;
     let (leader, _) = cluster.leader().await;
     (dir, cluster, [leader, leader % members + 1, (leader + 1) % members + 1])
@@ -71,7 +72,7 @@ async fn kill(cluster: &mut Cluster, ids: &[u64]) {
 
 /// Returns a stopped group in which only A and B have the message, and B's copy has the fault.
 async fn one_intact_copy(fault: Fault) -> (TempDir, Cluster, [u64; 3]) {
-    let (dir, mut cluster, [a, b, c]) = started(3, Options::default()).await;
+    let (dir, mut cluster, [a, b, c]) = started(3, Options::steady()).await;
     cluster.kill(c).await;
     let frame = send(&cluster, a).await;
     kill(&mut cluster, &[b, a]).await;
@@ -82,7 +83,7 @@ async fn one_intact_copy(fault: Fault) -> (TempDir, Cluster, [u64; 3]) {
 async fn assert_waits(cluster: &Cluster, id: u64, reason: &str) {
     tokio::time::sleep(ELECTION).await;
     assert!(cluster.views().iter().all(|(_, view)| !view.me), "elected: {:?}", cluster.views());
-    until(reason, 10, || cluster.group(id).status().waiting_for.starts_with(reason)).await;
+    until(reason, || cluster.group(id).status().waiting_for.starts_with(reason)).await;
 }
 
 /// Asserts that the running members serve again, with equal logs and unrestricted votes.
@@ -92,8 +93,7 @@ async fn assert_recovers(mut cluster: Cluster, with_message: bool) {
     common_log(&cluster.logs(), last).expect("equal logs");
     for (id, _) in cluster.views() {
         assert_eq!(cluster.member(id).applied.items().iter().any(|item| item == MESSAGE), with_message);
-        until("the vote restriction is lifted", 10, || cluster.group(id).status().waiting_for.is_empty())
-            .await;
+        until("the vote restriction is lifted", || cluster.group(id).status().waiting_for.is_empty()).await;
     }
     cluster.stop().await;
 }
@@ -126,7 +126,7 @@ async fn the_intact_copy_is_elected_without_the_third_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_corrupt_last_entry_that_a_checkpoint_covers_is_repaired_by_the_same_start() {
     let (_dir, mut cluster, [a, b, _]) =
-        started(3, Options { checkpoint_every: Some(1), ..Options::default() }).await;
+        started(3, Options { checkpoint_every: Some(1), ..Options::steady() }).await;
     let frame = send(&cluster, a).await;
     cluster.shutdown(b).await;
     inject(&cluster, b, &frame, Fault::BodyByte);
@@ -152,7 +152,7 @@ const POSITIONS: [Position; 3] =
 /// Only A, which is down, has an intact copy of the message. B and C run, and B waits for a repair.
 async fn waiting_for_a_repair(position: Position) -> (TempDir, Cluster, [u64; 3]) {
     let checkpoint_every = (position != Position::BeforeAnotherWrite).then_some(1);
-    let (dir, mut cluster, [a, b, c]) = started(3, Options { checkpoint_every, ..Options::default() }).await;
+    let (dir, mut cluster, [a, b, c]) = started(3, Options { checkpoint_every, ..Options::steady() }).await;
     cluster.kill(c).await;
     let frame = send(&cluster, a).await;
     if position != Position::LastOfCheckpoint {
@@ -163,7 +163,7 @@ async fn waiting_for_a_repair(position: Position) -> (TempDir, Cluster, [u64; 3]
     inject(&cluster, b, &frame, Fault::BodyByte);
     start(&mut cluster, &[b, c]).await;
     let is_waiting = || cluster.group(b).status().waiting_for.starts_with("an intact copy");
-    until(&format!("B waits: {position:?}"), 15, is_waiting).await;
+    until(&format!("B waits: {position:?}"), is_waiting).await;
     (dir, cluster, [a, b, c])
 }
 
@@ -176,10 +176,8 @@ async fn corruption_that_is_not_truncated_waits_for_the_intact_copy() {
         start(&mut cluster, &[b]).await;
         assert_waits(&cluster, b, "an intact copy").await;
         start(&mut cluster, &[a]).await;
-        until("B is repaired", 10, || {
-            cluster.group(b).log().is_some_and(|log| log.corrupt_ranges().is_empty())
-        })
-        .await;
+        until("B is repaired", || cluster.group(b).log().is_some_and(|log| log.corrupt_ranges().is_empty()))
+            .await;
         assert_recovers(cluster, true).await;
     });
     futures::future::join_all(cases).await;
@@ -203,8 +201,7 @@ async fn a_rollback_elects_without_the_intact_copy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_member_starts_with_an_old_corrupt_message_at_the_end_of_a_term() {
-    let (_dir, mut cluster, _) =
-        started(1, Options { checkpoint_every: Some(1), ..Options::default() }).await;
+    let (_dir, mut cluster, _) = started(1, Options { checkpoint_every: Some(1), ..Options::steady() }).await;
     let frame = send(&cluster, 1).await;
     cluster.shutdown(1).await;
     start(&mut cluster, &[1]).await;
@@ -233,7 +230,7 @@ impl mq_raft::CapacityCheck for RejectAppends {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fast_election_also_waits_for_the_intact_copy() {
-    let (_dir, mut cluster, [a, b, c]) = started(3, Options::default()).await;
+    let (_dir, mut cluster, [a, b, c]) = started(3, Options::steady()).await;
     cluster.group(c).set_capacity_check(std::sync::Arc::new(RejectAppends));
     let offset = cluster.group(a).status().log_end.0;
     cluster.propose_anywhere(MESSAGE).await;
@@ -243,8 +240,7 @@ async fn fast_election_also_waits_for_the_intact_copy() {
     start(&mut cluster, &[b]).await;
     cluster.group(b).set_capacity_check(std::sync::Arc::new(RejectAppends));
     cluster.heal();
-    until("B reaches the leader", 10, || cluster.group(b).status().waiting_for.starts_with("replication"))
-        .await;
+    until("B reaches the leader", || cluster.group(b).status().waiting_for.starts_with("replication")).await;
     let soon = Instant::now() + Duration::from_millis(500);
     cluster.group(a).transfer_leadership(Some(b), soon).await.expect_err("B must not lead");
     cluster.kill(a).await;
@@ -257,7 +253,7 @@ async fn fast_election_also_waits_for_the_intact_copy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_torn_on_every_member_needs_no_operator() {
     for members in [1, 3] {
-        let (_dir, mut cluster, [a, b, c]) = started(members, Options::default()).await;
+        let (_dir, mut cluster, [a, b, c]) = started(members, Options::steady()).await;
         let frame = send(&cluster, a).await;
         kill(&mut cluster, &[b, c, a]).await;
         for id in 1..=members {
@@ -270,7 +266,7 @@ async fn a_write_torn_on_every_member_needs_no_operator() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_member_with_a_corrupt_tail_waits_for_an_operator() {
-    let (_dir, mut cluster, _) = started(1, Options::default()).await;
+    let (_dir, mut cluster, _) = started(1, Options::steady()).await;
     assert!(matches!(cluster.group(1).accept_data_loss().await, Err(MemberError::Refused(_))));
     let frame = send(&cluster, 1).await;
     cluster.kill(1).await;
@@ -300,7 +296,7 @@ fn knows_of_accepted_loss(cluster: &Cluster, stopped: u64) -> bool {
 /// Otherwise they could elect a leader that starts no recovery epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_accepted_loss_is_stored_by_the_members_that_it_releases_and_their_voters() {
-    let (_dir, mut cluster, [a, b, c]) = started(3, Options::default()).await;
+    let (_dir, mut cluster, [a, b, c]) = started(3, Options::steady()).await;
     cluster.kill(c).await;
     let frame = send(&cluster, a).await;
     kill(&mut cluster, &[b, a]).await;
@@ -310,7 +306,7 @@ async fn an_accepted_loss_is_stored_by_the_members_that_it_releases_and_their_vo
     assert_waits(&cluster, b, "an operator").await;
     cluster.cut(a, c);
     cluster.group(a).accept_data_loss().await.expect("accepted");
-    until("B is released", 10, || cluster.group(b).status().waiting_for.is_empty()).await;
+    until("B is released", || cluster.group(b).status().waiting_for.is_empty()).await;
     kill(&mut cluster, &[b, a, c]).await;
     assert!(knows_of_accepted_loss(&cluster, b));
     start(&mut cluster, &[b, c]).await;
@@ -325,7 +321,7 @@ async fn an_accepted_loss_is_stored_by_the_members_that_it_releases_and_their_vo
 async fn a_member_that_contradicts_a_restored_majority_stops_with_a_reason() {
     let cases = [false, true].map(async |term_is_reused| {
         let (dir, mut cluster, [a, b, c]) =
-            started(3, Options { checkpoint_every: Some(1), ..Options::default() }).await;
+            started(3, Options { checkpoint_every: Some(1), ..Options::steady() }).await;
         let (live, backup) = (cluster.member(b).config.dir.clone(), dir.path().join("backup"));
         cluster.kill(b).await;
         copy_dir(&live, &backup).expect("copied");
@@ -336,7 +332,11 @@ async fn a_member_that_contradicts_a_restored_majority_stops_with_a_reason() {
             // A wins the next term because B lacks its last entry.
             cluster.kill(b).await;
             let (_, term) = cluster.leader().await;
-            tokio::time::timeout(Duration::from_millis(200), cluster.propose(a, term, b"pending")).await.ok();
+            let last = cluster.group(a).log().expect("formed").last().map(|id| id.index);
+            tokio::select! {
+                result = cluster.propose(a, term, b"pending") => panic!("not pending: {result:?}"),
+                () = until("A stores the entry", || cluster.group(a).status().flushed > last) => {}
+            }
             cluster.kill(a).await;
             start(&mut cluster, &[a, b]).await;
         }
@@ -350,7 +350,7 @@ async fn a_member_that_contradicts_a_restored_majority_stops_with_a_reason() {
         start(&mut cluster, &[b, c]).await;
         cluster.propose_anywhere(b"another history").await;
         start(&mut cluster, &[a]).await;
-        until("A stops", 10, || cluster.member(a).fatal.lock().is_some()).await;
+        until("A stops", || cluster.member(a).fatal.lock().is_some()).await;
         let fatal = cluster.member(a).fatal.lock().clone().expect("stopped");
         assert!(
             matches!(fatal, Fatal::Divergence { .. }) && fatal.to_string().contains("older copy"),

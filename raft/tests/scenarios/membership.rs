@@ -8,8 +8,9 @@ use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{GroupState, Leadership, MemberError, TransferError};
 use mq_store::Term;
 use mq_store::fs::{CrashingFs, FileSystem};
+use mq_timing::speed_bound;
 
-use super::support::{soon, until, voters};
+use crate::support::{restart_with_short_timers, shorten_timers, soon, steady_unless_timed, until, voters};
 
 async fn started(n: u64, dir: &tempfile::TempDir, options: Options) -> Cluster {
     let cluster = Cluster::started(n, dir.path().to_path_buf(), options).await.expect("all members start");
@@ -25,7 +26,7 @@ fn others(n: u64, leader: u64) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_counts_for_neither_commits_nor_elections() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(3, &dir, Options::default()).await;
+    let mut cluster = started(3, &dir, Options::steady()).await;
     let (leader, term) = cluster.leader().await;
     let [removed, kept] = others(3, leader)[..] else { panic!("three members") };
     cluster.group(leader).remove(removed, soon()).await.expect("a quorum remains");
@@ -33,10 +34,12 @@ async fn removed_member_counts_for_neither_commits_nor_elections() {
     cluster.propose(leader, term, b"by the two that are left").await.expect("acknowledged");
     // The removed member and the leader would be a quorum of the old membership.
     cluster.kill(kept).await;
-    let result = cluster.propose(leader, term, b"not by the removed one").await;
+    let result =
+        cluster.propose_within(leader, term, b"not by the removed one", Duration::from_secs(1)).await;
     assert!(result.is_err(), "acknowledged with a removed member: {result:?}");
     // After a restart it still has the old membership and tries to campaign.
     cluster.kill(removed).await;
+    shorten_timers(&mut cluster);
     cluster.start(removed).await.expect("its directory is intact");
     let started_at = Instant::now();
     while started_at.elapsed() < Duration::from_millis(2500) {
@@ -56,7 +59,7 @@ async fn removed_member_counts_for_neither_commits_nor_elections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_that_would_lose_quorum_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(3, &dir, Options::default()).await;
+    let mut cluster = started(3, &dir, Options::steady()).await;
     let (leader, term) = cluster.leader().await;
     let [up, down] = others(3, leader)[..] else { panic!("three members") };
     let rejected = cluster.group(up).remove(down, soon()).await.expect_err("not the leader");
@@ -68,7 +71,7 @@ async fn change_that_would_lose_quorum_is_rejected() {
         cluster.group(leader).remove(leader, soon()).await.expect_err("the leader cannot be removed");
     assert_eq!(rejected, MemberError::Leads { id: leader });
     cluster.kill(down).await;
-    tokio::time::sleep(Options::default().timers.election_max * 3).await;
+    tokio::time::sleep(Options::steady().timers.election_max * 2 + Duration::from_millis(100)).await;
     for rejected in
         [cluster.group(leader).remove(up, soon()).await, cluster.group(leader).demote(up, soon()).await]
     {
@@ -85,7 +88,7 @@ async fn change_that_would_lose_quorum_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_is_promoted_only_when_caught_up() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut options = Options::default();
+    let mut options = Options::steady();
     options.limits.apply_lag = 8;
     let mut cluster = started(3, &dir, options).await;
     let (leader, term) = cluster.leader().await;
@@ -120,7 +123,7 @@ async fn learner_is_promoted_only_when_caught_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_changes_are_each_applied_or_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(5, &dir, Options::default()).await;
+    let mut cluster = started(5, &dir, Options::steady()).await;
     let (leader, _) = cluster.leader().await;
     let targets = others(5, leader);
     let steps = targets.iter().map(|id| cluster.group(leader).demote(*id, soon()));
@@ -142,7 +145,7 @@ async fn concurrent_changes_are_each_applied_or_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_requires_a_caught_up_target() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(3, &dir, Options::default()).await;
+    let mut cluster = started(3, &dir, Options::steady()).await;
     let (leader, term) = cluster.leader().await;
     let [lagging, caught_up] = others(3, leader)[..] else { panic!("three members") };
     cluster.cut(leader, lagging);
@@ -162,7 +165,11 @@ async fn leadership_transfer_requires_a_caught_up_target() {
         .await
         .expect("the target is caught up");
     cluster.propose_anywhere(b"the next one").await;
-    assert!(started_at.elapsed() < Duration::from_secs(2), "interrupted for {:?}", started_at.elapsed());
+    assert!(
+        started_at.elapsed() < speed_bound(Duration::from_secs(2)),
+        "interrupted for {:?}",
+        started_at.elapsed()
+    );
     assert_eq!(cluster.leader_after(term).await.0, caught_up);
     cluster.stop().await;
 }
@@ -172,7 +179,7 @@ async fn leadership_transfer_requires_a_caught_up_target() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposals_continue_while_a_transfer_waits_for_its_target() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(3, &dir, Options::default()).await;
+    let mut cluster = started(3, &dir, steady_unless_timed()).await;
     let (leader, term) = cluster.leader().await;
     let lagging = others(3, leader)[0];
     cluster.cut(leader, lagging);
@@ -186,7 +193,7 @@ async fn proposals_continue_while_a_transfer_waits_for_its_target() {
             started_at.elapsed()
         });
         assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
-        assert!(gap < Duration::from_secs(2), "interrupted for {gap:?}");
+        assert!(gap < speed_bound(Duration::from_secs(2)), "interrupted for {gap:?}");
     }
     cluster.stop().await;
 }
@@ -195,11 +202,11 @@ async fn proposals_continue_while_a_transfer_waits_for_its_target() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_not_transferred_to_a_dead_member() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(3, &dir, Options::default()).await;
+    let mut cluster = started(3, &dir, Options::steady()).await;
     let (leader, term) = cluster.leader().await;
     let [dead, alive] = others(3, leader)[..] else { panic!("three members") };
     cluster.kill(dead).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    tokio::time::sleep(Options::steady().timers.election_max + Duration::from_millis(100)).await;
     let rejected = cluster.group(leader).transfer_leadership(Some(dead), Instant::now()).await;
     assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
     cluster.group(leader).transfer_leadership(None, soon()).await.expect("the other follower is caught up");
@@ -212,7 +219,7 @@ async fn leadership_is_not_transferred_to_a_dead_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     let file_systems = (0..3).map(|_| Arc::new(CrashingFs::new()) as Arc<dyn FileSystem>).collect();
-    let options = Options { file_systems, ..Options::default() };
+    let options = Options { file_systems, ..steady_unless_timed() };
     let mut cluster = Cluster::started(3, "/data".into(), options).await.expect("all members start");
     let first = cluster.propose_anywhere(b"first").await.id.index.0;
     cluster.applied(first).await;
@@ -234,16 +241,17 @@ async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     }
     gaps.sort();
     println!("gaps of planned stops: {gaps:?}");
-    assert!(gaps[4] < Duration::from_millis(300), "{gaps:?}");
+    assert!(gaps[4] < speed_bound(Duration::from_millis(300)), "{gaps:?}");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_member_rejoins_without_a_leader_change() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(3, &dir, Options::default()).await;
+    let mut cluster = started(3, &dir, Options::steady()).await;
     let (leader, term) = cluster.leader().await;
     let isolated = others(3, leader)[0];
+    restart_with_short_timers(&mut cluster, isolated).await;
     cluster.isolate(isolated);
     for number in 0..20u8 {
         cluster.propose(leader, term, &[number]).await.expect("acknowledged by the other members");
@@ -367,7 +375,7 @@ async fn replayed_leader_gone_responses_keep_one_leader_per_term() {
         if round % 3 == 2 {
             // The replayed responses predate these entries.
             for number in 0..20u8 {
-                cluster.propose(leader, term, &[number]).await.expect("acknowledged");
+                cluster.propose_anywhere(&[number]).await;
                 acknowledged += 1;
             }
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mq_raft::Transport;
+use mq_timing::speed_bound;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -18,10 +19,10 @@ async fn silent_connections_do_not_keep_a_node_out() {
         }
         let mut node = connect().await;
         node.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("writes");
-        let served = tokio::time::timeout(Duration::from_secs(3), node.read_u8()).await;
+        let served = tokio::time::timeout(speed_bound(Duration::from_secs(3)), node.read_u8()).await;
         served.expect("before the silent ones time out").expect("the server's settings");
     }
-    let closed = tokio::time::timeout(Duration::from_secs(1), silent[0].read_u8()).await;
+    let closed = tokio::time::timeout(speed_bound(Duration::from_secs(1)), silent[0].read_u8()).await;
     closed.expect("the oldest made room").expect_err("closed");
     transport.stop().await;
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options, common_log};
@@ -10,24 +10,36 @@ use mq_raft::{Fatal, RaftGroup};
 use mq_store::EncodedItem;
 use mq_store::fs::{CrashingFs, Failure, FileSystem};
 
+use crate::support::{soon, until};
+
 fn options(disks: &[CrashingFs]) -> Options {
     let file_systems = disks.iter().map(|disk| Arc::new(disk.clone()) as Arc<dyn FileSystem>).collect();
     Options { file_systems, ..Options::default() }
 }
 
-/// Proposes until the group stops, and returns the acknowledged bodies. Updates `count` as it goes.
-async fn load(group: RaftGroup, name: String, count: Arc<AtomicU64>) -> Vec<String> {
-    let term = group.leadership().borrow().term;
+/// Proposes at the leader until `stop` is set, and returns the acknowledged bodies. Updates `count` as it goes.
+async fn load(
+    groups: [RaftGroup; 3],
+    name: String,
+    count: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for number in 0.. {
+        if stop.load(Ordering::Relaxed) {
+            break;
+        }
+        let group = groups.iter().find(|group| group.leadership().borrow().ready).unwrap_or(&groups[0]);
+        let term = group.leadership().borrow().term;
         let body = format!("{name}-{number}");
         let item = EncodedItem::new(1, 0, 1, &[body.as_bytes()]);
         let deadline = Instant::now() + Duration::from_secs(1);
-        match group.propose(term, vec![item], deadline).await {
-            Ok(_) => acknowledged.push(body),
-            Err(_) => break,
+        if group.propose(term, vec![item], deadline).await.is_ok() {
+            acknowledged.push(body);
+            count.fetch_add(1, Ordering::Relaxed);
+        } else {
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        count.fetch_add(1, Ordering::Relaxed);
     }
     acknowledged
 }
@@ -39,15 +51,17 @@ async fn no_acknowledged_write_is_lost_when_all_members_lose_power() {
         Cluster::started(3, PathBuf::from("/data"), options(&disks)).await.expect("three members");
     let mut acknowledged = Vec::new();
     for round in 0..3u64 {
-        let (leader, _) = cluster.leader().await;
+        cluster.leader().await;
+        let groups = [1, 2, 3].map(|id| cluster.group(id).clone());
+        let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::new(AtomicU64::new(0));
         let loads: Vec<_> = (0..8)
             .map(|worker| {
-                load(cluster.group(leader).clone(), format!("{round}-{worker}"), Arc::clone(&count))
+                load(groups.clone(), format!("{round}-{worker}"), Arc::clone(&count), Arc::clone(&stop))
             })
             .map(|load| tokio::runtime::Handle::current().spawn(load))
             .collect();
-        let end = Instant::now() + Duration::from_secs(10);
+        let end = soon();
         while count.load(Ordering::Relaxed) < 60 + 40 * round {
             assert!(Instant::now() < end, "round {round}: only {count:?} acknowledgements");
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -57,6 +71,8 @@ async fn no_acknowledged_write_is_lost_when_all_members_lose_power() {
             let seed = 100 * round + position as u64;
             *disk = if round == 1 { disk.kill().power_cut(seed) } else { disk.power_cut(seed) };
         }
+        stop.store(true, Ordering::Relaxed);
+        drop(groups);
         let before = acknowledged.len();
         for load in loads {
             acknowledged.extend(load.await.expect("load"));
@@ -86,16 +102,17 @@ async fn a_failed_sync_stops_the_leader_with_code_70_and_the_others_elect() {
     let disks: Vec<_> = (0..3).map(|_| CrashingFs::new()).collect();
     let mut cluster =
         Cluster::started(3, PathBuf::from("/data"), options(&disks)).await.expect("three members");
+    cluster.propose_anywhere(b"before").await;
     let (leader, term) = cluster.leader().await;
-    cluster.propose(leader, term, b"before").await.expect("acknowledged");
     disks[usize::try_from(leader - 1).expect("fits in usize")].fail(Failure::ForEver(0));
-    let failed = cluster.propose(leader, term, b"during").await;
+    let failed = cluster.propose_within(leader, term, b"during", Duration::from_secs(5)).await;
     failed.expect_err("the local sync failed");
-    let (next, newer) = cluster.leader_after(term).await;
+    let (next, _) = cluster.leader_after(term).await;
     assert_ne!(next, leader);
+    until("the old leader stops", || cluster.member(leader).fatal.lock().is_some()).await;
     let fatal = cluster.member(leader).fatal.lock().clone().expect("reported");
     assert!(matches!(fatal, Fatal::Disk { .. }) && fatal.exit().code() == 70, "{fatal}");
-    cluster.propose(next, newer, b"after").await.expect("acknowledged");
+    cluster.propose_anywhere(b"after").await;
     cluster.stop().await;
 }
 
@@ -105,16 +122,13 @@ async fn a_panic_in_the_core_ends_the_group_and_the_others_elect() {
     let disks: Vec<_> = (0..3).map(|_| CrashingFs::new()).collect();
     let mut cluster =
         Cluster::started(3, PathBuf::from("/data"), options(&disks)).await.expect("three members");
+    cluster.propose_anywhere(b"before").await;
     let (leader, term) = cluster.leader().await;
-    cluster.propose(leader, term, b"before").await.expect("acknowledged");
     cluster.group(leader).panic_core().await;
-    let (next, newer) = cluster.leader_after(term).await;
+    let (next, _) = cluster.leader_after(term).await;
     assert_ne!(next, leader);
-    cluster.propose(next, newer, b"after").await.expect("acknowledged");
-    let end = Instant::now() + Duration::from_secs(5);
-    while cluster.member(leader).fatal.lock().is_none() && Instant::now() < end {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    cluster.propose_anywhere(b"after").await;
+    until("the old leader stops", || cluster.member(leader).fatal.lock().is_some()).await;
     let fatal = cluster.member(leader).fatal.lock().clone().expect("reported");
     assert!(matches!(fatal, Fatal::Internal { .. }), "{fatal}");
     cluster.stop().await;

@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 use mq_raft::testkit::{Cluster, Options};
 use mq_store::CommitLog;
 
+use crate::support::{shorten_timers, soon};
+
 const SEGMENT: u64 = 64 << 10;
 
 pub fn options() -> Options {
-    Options { segment_size: SEGMENT, checkpoint_every: Some(10), ..Options::default() }
+    Options { segment_size: SEGMENT, checkpoint_every: Some(10), ..Options::steady() }
 }
 
 /// Commits `count` items of 4 KiB and returns the index of the last one.
@@ -23,7 +25,7 @@ pub async fn fill(cluster: &Cluster, name: &str, count: u32) -> u64 {
 
 /// Waits until the log of member `id` starts at or above offset `from`.
 pub async fn wait_for_log_start(cluster: &Cluster, id: u64, from: u64) -> CommitLog {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = soon();
     let log = cluster.group(id).log().expect("formed");
     while log.physical_start().0 < from {
         assert!(Instant::now() < deadline, "the log starts at {}, expected {from}", log.physical_start());
@@ -53,6 +55,7 @@ async fn the_log_follows_the_floor_up_to_the_older_checkpoint_and_survives_resta
     for id in 1..=3 {
         cluster.kill(id).await;
     }
+    shorten_timers(&mut cluster);
     for id in 1..=3 {
         cluster.start(id).await.expect("starts on a purged log");
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options, common_log};
+use mq_timing::speed_bound;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_restarted_in_place_lose_nothing_and_keep_their_handles() {
@@ -60,5 +61,5 @@ async fn a_change_that_fails_stops_the_group_and_a_stopped_group_is_not_restarte
     group.restart_in_place(|_| panic!("not called")).await.expect_err("stopped");
     let started_at = Instant::now();
     cluster.stop().await;
-    assert!(started_at.elapsed() < Duration::from_secs(5), "shutdown does not block");
+    assert!(started_at.elapsed() < speed_bound(Duration::from_secs(5)), "shutdown does not block");
 }

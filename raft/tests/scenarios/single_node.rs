@@ -6,6 +6,8 @@ use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{GroupState, Lost, ProposeError};
 use mq_store::{EncodedItem, Term};
 
+use crate::support::soon;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_member_bootstraps_serves_and_survives_a_restart() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -16,9 +18,9 @@ async fn single_member_bootstraps_serves_and_survives_a_restart() {
     for number in 0..50u32 {
         cluster.propose(1, term, &number.to_le_bytes()).await.expect("acknowledged");
     }
-    let barrier = cluster.group(1).read_barrier(Instant::now() + Duration::from_secs(2)).await;
+    let barrier = cluster.group(1).read_barrier(soon()).await;
     assert!(barrier.expect("a quorum of one").0 >= 50);
-    let deadline = Instant::now() + Duration::from_secs(2);
+    let deadline = soon();
     loop {
         // The status fields are not published atomically.
         let view = cluster.group(1).status();
@@ -68,7 +70,7 @@ async fn a_transfer_to_the_leader_itself_succeeds_without_an_election() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut cluster = Cluster::started(1, dir.path().into(), Options::default()).await.expect("starts");
     let before = cluster.leader().await;
-    let deadline = Instant::now() + Duration::from_secs(1);
+    let deadline = soon();
     cluster.group(1).transfer_leadership(Some(1), deadline).await.expect("the target is already the leader");
     assert_eq!(cluster.leader().await, before);
     cluster.stop().await;

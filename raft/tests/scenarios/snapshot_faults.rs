@@ -9,19 +9,24 @@ use std::time::{Duration, Instant};
 use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Timers, TransferView};
 use mq_store::{OsFileSystem, StoreError};
+use mq_timing::speed_bounds;
 
 use super::hooked_fs::{Hook, HookedFs};
 use super::purge::{options, wait_for_log_start};
 use super::snapshots::{
     SEGMENT, assert_converged, assert_reused, make_lagging_follower, read_files_recursively,
-    start_partial_transfer, throttled_options, until, wait_caught_up,
+    start_partial_transfer, throttled_options, wait_caught_up,
 };
+use super::support::until;
 
 /// Replaces the default of 30 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn short_timeouts() -> Options {
-    Options { timers: Timers { transfer_silence: STALL_TIMEOUT, ..Timers::test() }, ..throttled_options() }
+    Options {
+        timers: Timers { transfer_silence: STALL_TIMEOUT, ..Options::steady().timers },
+        ..throttled_options()
+    }
 }
 
 fn transfer(cluster: &Cluster, id: u64, incoming: bool) -> Option<TransferView> {
@@ -37,23 +42,25 @@ async fn partitioned_transfer_times_out_and_resumes_later() {
         Cluster::started(3, dir.path().to_path_buf(), short_timeouts()).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
+    let started_at = Instant::now();
     start_partial_transfer(&mut cluster, follower).await;
     let progress = transfer(&cluster, follower, true).expect("running");
     assert_eq!(progress.peer, leader);
     assert!(0 < progress.done && progress.done < progress.of, "the transfer is partly done: {progress:?}");
-    until("the leader reports the progress", 5, || {
+    until("the leader reports the progress", || {
         transfer(&cluster, leader, false)
             .is_some_and(|sent| sent.peer == follower && sent.done > 0 && sent.of > 0)
     })
     .await;
     cluster.isolate(follower);
-    let partitioned_at = Instant::now();
+    // After a stall, the last data can be much older than the partition.
+    let silent_since = if speed_bounds() { Instant::now() } else { started_at };
     let staged = || std::fs::read_dir(cluster.member(follower).config.dir.join("staging")).is_ok();
-    until("the transfer times out on the follower", 8, || transfer(&cluster, follower, true).is_none()).await;
+    until("the transfer times out on the follower", || transfer(&cluster, follower, true).is_none()).await;
     assert!(
-        partitioned_at.elapsed() + Duration::from_millis(500) >= STALL_TIMEOUT,
+        silent_since.elapsed() + Duration::from_millis(500) >= STALL_TIMEOUT,
         "timed out too early, after {:?}",
-        partitioned_at.elapsed()
+        silent_since.elapsed()
     );
     assert!(staged(), "received data is kept");
     let acknowledged =
@@ -64,7 +71,7 @@ async fn partitioned_transfer_times_out_and_resumes_later() {
     assert!(cluster.member(follower).fatal.lock().is_none());
     cluster.heal();
     wait_caught_up(&cluster, follower, last.max(acknowledged)).await;
-    until("the transfer has ended", 10, || transfer(&cluster, follower, true).is_none()).await;
+    until("the transfer has ended", || transfer(&cluster, follower, true).is_none()).await;
     assert_converged(&cluster).await;
     cluster.stop().await;
 }
@@ -77,7 +84,7 @@ async fn data_received_before_a_partition_is_not_fetched_again() {
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let staged = start_partial_transfer(&mut cluster, follower).await;
     cluster.isolate(follower);
-    until("the transfer times out on the follower", 8, || transfer(&cluster, follower, true).is_none()).await;
+    until("the transfer times out on the follower", || transfer(&cluster, follower, true).is_none()).await;
     cluster.heal();
     wait_caught_up(&cluster, follower, last).await;
     assert_reused(&cluster, follower, &staged);
@@ -114,9 +121,9 @@ async fn snapshot_on_a_full_disk_is_cleaned_up_and_retried() {
     disk.full.store(true, Ordering::Relaxed);
     cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
     cluster.start(follower).await.expect("starts on its old directory");
-    until("a staged file hits ENOSPC", 15, || disk.rejected.load(Ordering::Relaxed)).await;
+    until("a staged file hits ENOSPC", || disk.rejected.load(Ordering::Relaxed)).await;
     let staging = cluster.member(follower).config.dir.join("staging");
-    until("the staged files are deleted", 10, || !staging.exists()).await;
+    until("the staged files are deleted", || !staging.exists()).await;
     // It remains a member and keeps following the leader.
     for number in 0..10_u32 {
         cluster.propose(leader, term, &number.to_le_bytes()).await.expect("acknowledged");
@@ -148,16 +155,17 @@ impl Hook for SlowScan {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn offer_stays_valid_while_the_receiver_scans_its_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let options =
-        Options { timers: Timers { offer_unused: STALL_TIMEOUT, ..Timers::test() }, ..throttled_options() };
+    let options = Options {
+        timers: Timers { offer_unused: STALL_TIMEOUT, ..Options::steady().timers },
+        ..throttled_options()
+    };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let disk = Arc::new(SlowScan::default());
     cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
     cluster.start(follower).await.expect("starts on its old directory");
-    until("the receiver scans its files", 15, || disk.0.load(Ordering::Relaxed)).await;
-    until("data arrives", 15, || transfer(&cluster, follower, true).expect("the same transfer").done > 0)
-        .await;
+    until("the receiver scans its files", || disk.0.load(Ordering::Relaxed)).await;
+    until("data arrives", || transfer(&cluster, follower, true).expect("the same transfer").done > 0).await;
     wait_caught_up(&cluster, follower, last).await;
     cluster.stop().await;
 }
@@ -166,7 +174,8 @@ async fn offer_stays_valid_while_the_receiver_scans_its_files() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_corrupt_checkpoints_and_lagging_follower_both_recover() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options()).await.expect("three members");
+    let options = Options { timers: Timers::test(), ..options() };
+    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
     let state = cluster.member(leader).config.dir.join("state");

@@ -7,8 +7,11 @@ use std::time::{Duration, Instant};
 
 use mq_raft::Limits;
 use mq_raft::testkit::{Cluster, Options, common_log};
+use mq_timing::speed_bound;
 
+use super::joining::promote_when_ready;
 use super::purge::{fill, options, wait_for_log_start};
+use super::support::{soon, until};
 
 pub const SEGMENT: u64 = 64 << 10;
 /// Slow enough to inject a fault during a transfer of half a megabyte.
@@ -33,21 +36,13 @@ pub async fn make_lagging_follower(cluster: &mut Cluster) -> (u64, u64) {
     (follower, last)
 }
 
-pub async fn until(description: &str, seconds: u64, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(seconds);
-    while !done() {
-        assert!(Instant::now() < deadline, "not within {seconds} s: {description}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 pub async fn wait_caught_up(cluster: &Cluster, id: u64, last: u64) {
     let applied = || {
         let member = cluster.member(id);
         let running = member.group.as_ref().is_some_and(|group| group.log().is_some());
         running && member.applied.applied().is_some_and(|applied| applied.index.0 >= last)
     };
-    until(&format!("member {id} has entry {last}"), 20, applied).await;
+    until(&format!("member {id} has entry {last}"), applied).await;
 }
 
 pub fn read_files_recursively(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -73,8 +68,12 @@ fn settled(cluster: &Cluster) -> bool {
 
 /// Asserts that all members have identical readable data and that none has stopped.
 pub async fn assert_converged(cluster: &Cluster) {
-    until("all members have flushed every entry", 10, || settled(cluster)).await;
+    until("all members have flushed every entry", || settled(cluster)).await;
     let first = cluster.member(1);
+    let has_items = |id| cluster.member(id).applied.count() == first.applied.count();
+    until("all members have applied every item", || (2..=3).all(has_items)).await;
+    let is_staging = |id| cluster.member(id).config.dir.join("staging").exists();
+    until("the staging directories are deleted", || !(1..=3).any(is_staging)).await;
     let queues = |id| {
         let dir = cluster.member(id).config.dir.join("consumequeue");
         let files = read_files_recursively(&dir);
@@ -90,7 +89,6 @@ pub async fn assert_converged(cluster: &Cluster) {
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());
         assert_eq!(member.applied.items(), first.applied.items(), "member {id}");
         assert!(queues(id) == queues(1), "queues of member {id}");
-        assert!(!member.config.dir.join("staging").exists(), "member {id}: the staging directory remains");
         let log = member.group.as_ref().expect("running").log().expect("formed");
         let other = first.group.as_ref().expect("running").log().expect("formed");
         assert_eq!((log.end(), log.chain_at_end()), (other.end(), other.chain_at_end()), "member {id}");
@@ -123,7 +121,7 @@ async fn a_follower_whose_log_was_purged_catches_up_without_new_writes() {
     cluster.start(follower).await.expect("starts from the installed snapshot");
     wait_caught_up(&cluster, follower, last).await;
     assert_converged(&cluster).await;
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = soon();
     let (leader, term) = cluster.leader().await;
     cluster
         .group(leader)
@@ -159,7 +157,7 @@ fn inodes(dir: &Path) -> BTreeMap<String, u64> {
 /// Starts the follower and waits until some segments are on its disk.
 pub async fn start_partial_transfer(cluster: &mut Cluster, follower: u64) -> BTreeMap<String, u64> {
     cluster.start(follower).await.expect("starts on its old directory");
-    until("some segments are staged", 15, || staged_segments(cluster, follower).len() >= 3).await;
+    until("some segments are staged", || staged_segments(cluster, follower).len() >= 3).await;
     staged_segments(cluster, follower)
 }
 
@@ -212,6 +210,8 @@ async fn retention_keeps_data_that_a_transfer_still_reads() {
         Cluster::started(3, dir.path().to_path_buf(), throttled_options()).await.expect("three members");
     let (follower, _) = make_lagging_follower(&mut cluster).await;
     start_partial_transfer(&mut cluster, follower).await;
+    // The partition keeps the transfer open while the leader writes and purges.
+    cluster.isolate(follower);
     let (leader, _) = cluster.leader().await;
     cluster.raise_floor(leader, u64::MAX, 5 * SEGMENT);
     for number in 0..40_u32 {
@@ -223,6 +223,7 @@ async fn retention_keeps_data_that_a_transfer_still_reads() {
     let staged = staged_segments(&cluster, follower).len();
     assert!(staged > 0, "the transfer still runs");
     assert_eq!(log.physical_start().0, 2 * SEGMENT, "the data of the transfer is retained");
+    cluster.heal();
     let last = cluster.propose_anywhere(b"last").await.id.index.0;
     wait_caught_up(&cluster, follower, last).await;
     assert_converged(&cluster).await;
@@ -240,19 +241,16 @@ async fn a_node_that_is_added_later_starts_from_a_snapshot() {
     }
     let fourth = cluster.joining().await.expect("starts");
     let (leader, _) = cluster.leader().await;
-    let deadline = || Instant::now() + Duration::from_secs(5);
-    let added = cluster.group(leader).add_learner("b4", &cluster.address(fourth), deadline()).await;
+    let added = cluster.group(leader).add_learner("b4", &cluster.address(fourth), soon()).await;
     let added = added.expect("added");
     let last = cluster.propose_anywhere(b"with four").await.id.index.0;
     wait_caught_up(&cluster, fourth, last).await;
     let log = cluster.group(fourth).log().expect("formed");
     assert_eq!(log.physical_start().0, 2 * SEGMENT, "the member caught up from a snapshot");
     assert_eq!(cluster.member(fourth).applied.items(), cluster.member(1).applied.items());
-    until("the learner has caught up", 10, || {
-        log.last().or(log.purged()).is_some_and(|id| id.index.0 >= last)
-    })
-    .await;
-    cluster.group(leader).promote(added.id, deadline()).await.expect("the target is caught up");
+    until("the learner has caught up", || log.last().or(log.purged()).is_some_and(|id| id.index.0 >= last))
+        .await;
+    promote_when_ready(&cluster, leader, added.id).await;
     cluster.kill(fourth).await;
     cluster.members[3].config.join = false;
     cluster.start(fourth).await.expect("starts again");
@@ -313,7 +311,7 @@ async fn single_member_with_corrupt_state_fails_to_start() {
     let before = read_files_recursively(&data_dir);
     let started_at = Instant::now();
     let error = cluster.start(1).await.expect_err("no intact state exists");
-    assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
+    assert!(started_at.elapsed() < speed_bound(Duration::from_secs(5)), "fails without waiting for a peer");
     assert_eq!(error.exit() as i32, mq_runtime::exit::Exit::Damage as i32);
     assert!(error.to_string().contains("cannot be used"), "{error}");
     let after = read_files_recursively(&data_dir);

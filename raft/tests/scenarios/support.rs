@@ -3,20 +3,42 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use mq_raft::testkit::Cluster;
+use mq_raft::Timers;
+use mq_raft::testkit::{Cluster, Options};
+use mq_timing::{DEADLINE, speed_bounds};
 
-/// Returns a deadline for one request.
+/// Returns a deadline that only a hang exceeds.
 pub fn soon() -> Instant {
-    Instant::now() + Duration::from_secs(5)
+    Instant::now() + DEADLINE
 }
 
-/// Polls `condition` for up to ten seconds.
+/// Polls `condition` until it holds.
 pub async fn until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + DEADLINE;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+}
+
+/// Returns short timers if speed bounds apply, and otherwise timers that tolerate a stall.
+pub fn steady_unless_timed() -> Options {
+    if speed_bounds() { Options::default() } else { Options::steady() }
+}
+
+/// Gives each member short timers from its next start, for a test that then waits for an election timeout.
+pub fn shorten_timers(cluster: &mut Cluster) {
+    for member in &mut cluster.members {
+        member.config.timers = Timers::test();
+    }
+}
+
+/// Restarts a follower so that it campaigns soon after it loses contact, while the others keep their lease.
+pub async fn restart_with_short_timers(cluster: &mut Cluster, follower: u64) {
+    shorten_timers(cluster);
+    cluster.kill(follower).await;
+    cluster.start(follower).await.expect("restarts");
+    cluster.applied(cluster.propose_anywhere(b"restarted").await.id.index.0).await;
 }
 
 /// Returns the voters according to member `id`.

@@ -4,13 +4,15 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use mq_raft::testkit::{Cluster, Options};
-use mq_raft::{CapacityCheck, CapacityExceeded, Limits, MemberError, Role, StartError, TransferError};
+use mq_raft::{
+    CapacityCheck, CapacityExceeded, Limits, MemberError, Role, StartError, Timers, TransferError,
+};
 use mq_store::{CommitLog, LogIndex};
 use tempfile::TempDir;
 
 use super::purge::{fill, options, wait_for_log_start};
-use super::snapshots::{SEGMENT, until, wait_caught_up};
-use super::support::soon;
+use super::snapshots::{SEGMENT, wait_caught_up};
+use super::support::{shorten_timers, soon, until};
 
 const WITNESS: u64 = 3;
 
@@ -31,7 +33,8 @@ impl CapacityCheck for Disk {
 
 async fn pair_with(options: Options) -> (TempDir, Cluster) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let cluster = Cluster::pair(dir.path().to_path_buf(), options).await.expect("a pair");
+    let mut cluster = Cluster::pair(dir.path().to_path_buf(), options).await.expect("a pair");
+    shorten_timers(&mut cluster);
     (dir, cluster)
 }
 
@@ -58,7 +61,7 @@ async fn wait_flushed(cluster: &Cluster, id: u64, index: u64) {
         let status = cluster.group(id).status();
         status.flushed >= Some(LogIndex(index)) && status.waiting_for.is_empty() && !status.members.is_empty()
     };
-    until(&format!("member {id} has flushed entry {index}"), 20, flushed).await;
+    until(&format!("member {id} has flushed entry {index}"), flushed).await;
 }
 
 /// Commits `count` items without the slave, kills the master, and asserts that the slave takes over with all of them.
@@ -76,7 +79,7 @@ async fn fail_over_to_lagging_slave(cluster: &mut Cluster, count: u32) {
     cluster.start(master).await.expect("restarts");
     wait_caught_up(cluster, master, last).await;
     let chain = |id| log(cluster, id).map(|log| log.chain_at_end());
-    until("the data members have the same log", 10, || chain(master) == chain(slave)).await;
+    until("the data members have the same log", || chain(master) == chain(slave)).await;
     assert!(cluster.members.iter().all(|member| member.fatal.lock().is_none()));
 }
 
@@ -96,7 +99,7 @@ async fn replace(cluster: &Cluster, old: u64, node: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_one_member_may_fail() {
-    let (_dir, mut cluster) = pair().await;
+    let (_dir, mut cluster) = pair_with(Options { timers: Timers::test(), ..options() }).await;
     for victim in [WITNESS, 1, 2, 1] {
         cluster.kill(victim).await;
         let last = fill(&cluster, "while one is down", 5).await;
@@ -114,13 +117,13 @@ async fn any_one_member_may_fail() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_witness_keeps_exactly_what_the_slave_lacks() {
-    let (_dir, mut cluster) = pair().await;
+    let (_dir, mut cluster) = pair_with(Options { timers: Timers::test(), ..options() }).await;
     fill(&cluster, "on both", 200).await;
-    until("the witness deletes its log", 20, || stored_bytes(&cluster, WITNESS) < 4 * SEGMENT).await;
+    until("the witness deletes its log", || stored_bytes(&cluster, WITNESS) < 4 * SEGMENT).await;
     assert_eq!(log(&cluster, 1).expect("runs").physical_start().0, 0, "the data members keep theirs");
     // Far more than the witness would keep otherwise.
     fail_over_to_lagging_slave(&mut cluster, 200).await;
-    until("the witness deletes its log again", 20, || stored_bytes(&cluster, WITNESS) < 4 * SEGMENT).await;
+    until("the witness deletes its log again", || stored_bytes(&cluster, WITNESS) < 4 * SEGMENT).await;
     cluster.stop().await;
 }
 
@@ -214,7 +217,7 @@ async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() 
     for id in [slave, WITNESS] {
         cluster.start(id).await.expect("starts");
     }
-    until("the witness waits", 10, || cluster.group(WITNESS).status().waiting_for.contains("corrupt")).await;
+    until("the witness waits", || cluster.group(WITNESS).status().waiting_for.contains("corrupt")).await;
     assert!(cluster.views().iter().all(|(_, view)| !view.me), "the slave lacks committed entries");
     assert_eq!(std::fs::read(&segment).expect("readable"), corrupt);
     cluster.start(master).await.expect("restarts");
@@ -235,7 +238,7 @@ async fn a_witness_that_is_low_on_space_stops_writes_but_not_the_replacement_of_
     let term = cluster.leader().await.1;
     let (mut written, body) = (0, [0; 60 << 10]);
     let error = loop {
-        match cluster.propose(master, term, &body).await {
+        match cluster.propose_within(master, term, &body, std::time::Duration::from_secs(5)).await {
             Err(error) if error.to_string().contains("witnesses out of disk space") => break error,
             _ => written += body.len(),
         }
@@ -266,7 +269,7 @@ async fn an_uncommitted_removal_of_the_slave_releases_nothing() {
     cluster.kill(WITNESS).await;
     cluster.start(WITNESS).await.expect("restarts");
     cluster.start(slave).await.expect("restarts");
-    until("the slave has every item", 20, || cluster.member(slave).applied.count() == 100).await;
+    until("the slave has every item", || cluster.member(slave).applied.count() == 100).await;
     cluster.stop().await;
 }
 
@@ -299,7 +302,9 @@ async fn a_witness_is_neither_a_transfer_target_nor_a_data_member_nor_a_majority
     wait_flushed(&cluster, node, added.index.0).await;
     let error = loop {
         match cluster.group(master).promote(added.id, soon()).await.expect_err("rejected") {
-            MemberError::TargetSilent { .. } => tokio::task::yield_now().await,
+            MemberError::TargetSilent { .. } => {
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await
+            }
             error => break error,
         }
     };

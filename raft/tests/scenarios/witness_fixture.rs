@@ -7,7 +7,8 @@ use mq_raft::Role;
 use mq_raft::testkit::Cluster;
 
 use super::purge::{fill, options, wait_for_log_start};
-use super::snapshots::{SEGMENT, until};
+use super::snapshots::SEGMENT;
+use super::support::{shorten_timers, until};
 
 /// Member addresses are stored in the log. No other test listens on this loopback address.
 const HOST: &str = "127.0.77.5";
@@ -25,6 +26,7 @@ fn tar(command: &mut Command) {
 async fn pair_in(dir: &Path) -> Cluster {
     let mut cluster = Cluster::new(3, dir.to_path_buf(), options()).await.expect("three ports");
     cluster.stop().await;
+    shorten_timers(&mut cluster);
     for member in cluster.members.iter_mut().flat_map(|member| &mut member.config.members) {
         member.raft_address = format!("{HOST}:{}", 19_000 + member.id);
         member.role = if member.id == 3 { Role::Witness } else { Role::Data };
@@ -58,7 +60,7 @@ async fn generate_pair() {
     wait_for_log_start(&cluster, 3, SEGMENT).await;
     cluster.kill(2).await;
     let last = fill(&cluster, "b", ITEMS.1).await;
-    until("the witness has applied them", 10, || {
+    until("the witness has applied them", || {
         cluster.group(3).status().applied.is_some_and(|at| at.0 >= last)
     })
     .await;

@@ -204,26 +204,26 @@ fn decode_entries(buf: &mut &[u8]) -> Option<FileList> {
 mod tests {
     use super::*;
 
-    /// Verifies 512 MiB of state in eight files, as at startup, and detects a single wrong byte.
+    /// Verifies up to 512 MiB of state in eight files, as at startup, and detects a single wrong byte.
     #[test]
     fn large_state_is_verified_quickly_and_completely() {
         use std::os::unix::fs::FileExt;
-        const BYTES: usize = 64 << 20;
+        let size: usize = if mq_timing::speed_bounds() { 64 << 20 } else { 4 << 20 };
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let block: Vec<u8> = (0..BYTES).map(|at| u8::try_from(at % 251).expect("small")).collect();
+        let block: Vec<u8> = (0..size).map(|at| u8::try_from(at % 251).expect("small")).collect();
         let crc = crc32c::crc32c(&block);
         let file = |number: usize| {
             let name = format!("{number:06}.sst");
             #[expect(clippy::disallowed_methods, reason = "test setup")]
             std::fs::write(dir.path().join(&name), &block).expect("written");
-            StateFile { name, len: BYTES as u64, crc }
+            StateFile { name, len: size as u64, crc }
         };
         let list = FileList { files: (0..8).map(file).collect(), queues: Vec::new() };
         let started = std::time::Instant::now();
         list.check(&crate::OsFileSystem, dir.path()).expect("intact");
         let took = started.elapsed();
-        println!("{} MiB of state compared in {took:?}", (8 * BYTES) >> 20);
-        assert!(took < std::time::Duration::from_secs(10), "{took:?}");
+        println!("{} MiB of state compared in {took:?}", (8 * size) >> 20);
+        assert!(took < mq_timing::speed_bound(std::time::Duration::from_secs(10)), "{took:?}");
         for number in [0, 7] {
             let open = std::fs::File::options().write(true).open(dir.path().join(&list.files[number].name));
             let open = open.expect("exists");

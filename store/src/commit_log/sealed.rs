@@ -314,7 +314,7 @@ mod tests {
         let took = started.elapsed();
         assert_eq!((again.skipped, again.segments, again.frames), (19, 20, first.frames));
         assert_eq!((log.end(), log.last()), (LogOffset(20 << 30), Some(last)));
-        assert!(took < std::time::Duration::from_secs(2), "{took:?}");
+        assert!(took < mq_timing::speed_bound(std::time::Duration::from_secs(2)), "{took:?}");
         println!("20 GiB opened in {took:?}");
     }
 }

@@ -15,7 +15,7 @@ use mq_store::{
 use crate::support::{append, entry, open};
 
 fn wait_until(context: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(8);
+    let deadline = Instant::now() + mq_timing::DEADLINE;
     while !done() {
         assert!(Instant::now() < deadline, "{context}");
         std::thread::sleep(Duration::from_millis(1));

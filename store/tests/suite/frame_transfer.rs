@@ -226,7 +226,7 @@ fn digests_complete_after_repair() {
         queues: None,
     };
     digests.take(&[7], source);
-    let end = Instant::now() + Duration::from_secs(10);
+    let end = Instant::now() + mq_timing::DEADLINE;
     while log.corrupt_ranges().is_empty() && Instant::now() < end {
         std::thread::sleep(Duration::from_millis(5));
     }

@@ -54,7 +54,7 @@ fn index(dir: &Path, log: &CommitLog, applied: LogOffset) -> Index {
 
 fn find(index: &Index, hash: u64, seconds: (u32, u32)) -> Vec<LogOffset> {
     let mut found = Vec::new();
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + mq_timing::DEADLINE;
     index
         .find(hash, seconds, deadline, &mut |offset| {
             found.push(offset);
@@ -218,7 +218,7 @@ fn deleted_segments_are_not_found() {
     .expect("purged");
     open.drop_below(floor).expect("dropped");
     indexer.drop_below(LogOffset(floor.0 + 17));
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + mq_timing::DEADLINE;
     let first = dir.path().join("index").join(format!("{:020}", 0));
     while first.exists() {
         assert!(Instant::now() < deadline, "the deleted segment's index was not removed");

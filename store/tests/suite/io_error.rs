@@ -194,9 +194,9 @@ fn stalled(fs: &CrashingFs) -> (support::OpenLog, Submitted) {
 }
 
 fn wait_until(context: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
+    let end = Instant::now() + mq_timing::DEADLINE;
     while !holds() {
-        assert!(Instant::now() < end, "waited 30 s until {context}");
+        assert!(Instant::now() < end, "timed out waiting until {context}");
         std::thread::sleep(Duration::from_millis(1));
     }
 }

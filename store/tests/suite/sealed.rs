@@ -77,7 +77,7 @@ fn truncation_into_a_sealed_segment_keeps_earlier_entries() {
 fn wait_until_sealed(log: &mq_store::CommitLog) {
     let started = std::time::Instant::now();
     while log.offsets_in_memory() > 1_500 {
-        assert!(started.elapsed() < std::time::Duration::from_secs(10), "{}", log.offsets_in_memory());
+        assert!(started.elapsed() < mq_timing::DEADLINE, "{}", log.offsets_in_memory());
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }

@@ -5,7 +5,6 @@ pub mod model;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
 
 use bytes::Bytes;
 use mq_store::{
@@ -66,7 +65,7 @@ pub fn wait(submit: impl FnOnce(FlushCallback) -> Result<()>) -> Result<()> {
     submit(Box::new(move |result| {
         let _ = done.send(result);
     }))?;
-    notified.recv_timeout(Duration::from_secs(30)).expect("the callback runs within 30 s")
+    notified.recv_timeout(mq_timing::DEADLINE).expect("the callback runs")
 }
 
 pub fn append(log: &CommitLog, entries: Vec<AppendEntry>) -> Result<()> {
