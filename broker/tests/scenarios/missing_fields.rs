@@ -277,7 +277,9 @@ fn without_each(bytes: &[u8], depth: u32) -> Vec<(String, Vec<u8>)> {
 }
 
 async fn one_node(dir: &std::path::Path) -> (Config, Vec<mq_broker::Broker>, Client, FullRequests) {
-    let config = cluster(dir, 1).remove(0);
+    let mut config = cluster(dir, 1).remove(0);
+    // A request without a polling time would wait for most of its deadline.
+    config.limits.poll_ms_max = 1_000;
     let brokers = start(std::slice::from_ref(&config)).await;
     put_topic(&config, "t", v2::MessageType::Normal).await;
     put_group(&config, "g").await;
