@@ -12,7 +12,7 @@ use mq_timing::{DEADLINE, speed_bound};
 use crate::receiving::{LONG_POLL_MS, wake_bound};
 use crate::support::{
     Client, OK, admin, attempt, cluster, code, handle, make_leader, message, put_group, put_ordered_group,
-    put_topic, receive_and_hold, resource, stable_leader, start, started_with, wait_for_leader,
+    put_topic, receive, receive_and_hold, resource, stable_leader, start, started_with, wait_for_leader,
 };
 
 pub fn duration(ms: u64) -> Option<prost_types::Duration> {
