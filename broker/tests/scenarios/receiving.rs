@@ -10,7 +10,7 @@ use mq_timing::{DEADLINE, speed_bound, speed_bounds};
 use crate::manual_clock;
 use crate::pop::{bodies, duration, grouped, put};
 use crate::support::{
-    Client, OK, admin, attempt, cluster, code, dev_config, handle, message, put_group, put_topic,
+    Client, OK, admin, attempt, cluster, code, dev_config, handle, message, put_group, put_topic, receive,
     receive_and_hold, start,
 };
 
