@@ -12,7 +12,8 @@ use mq_protocol::v2::TransactionResolution::{Commit, Rollback};
 use crate::pop::{bodies, forward, grouped, named_queue, put};
 use crate::restart::state;
 use crate::support::{
-    Client, OK, admin, code, dev_config, message, put_group, put_topic, receive_and_hold, resource, start,
+    Client, OK, admin, code, dev_config, message, put_group, put_topic, receive, receive_and_hold, resource,
+    start,
 };
 
 /// A node that is killed and restarted after each step.
