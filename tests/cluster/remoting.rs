@@ -46,7 +46,9 @@ async fn send(client: &mut Client) -> u64 {
         let started = Instant::now();
         let response = client.call(request.clone()).await.expect("a response");
         // The broker gives up after a fixed 2.7 s, which a slow machine can exceed. It deduplicates the retry.
-        let timed_out = response.code != response::SUCCESS && started.elapsed() > Duration::from_secs(2);
+        let gave_up = response.code == response::SERVICE_NOT_AVAILABLE
+            || (response.code == response::SYSTEM_ERROR && response.remark.contains("outcome unknown"));
+        let timed_out = gave_up && started.elapsed() > Duration::from_secs(2);
         if !timed_out || speed_bounds() || Instant::now() > deadline {
             break response;
         }

@@ -288,8 +288,7 @@ impl BrokerService {
             Some(ms) => Duration::from_millis(ms.try_into().map_err(|_| InvalidRequest::PollingTime(ms))?),
             None => derived_poll_time(left, self.clients.request_timeout(&cx.client.id)),
         };
-        let until = now
-            + requested.min(Duration::from_millis(limits.poll_ms_max)).min(left.saturating_sub(POLL_MARGIN));
+        let until = now + granted_poll_time(requested, Duration::from_millis(limits.poll_ms_max), left);
         let deadline = if cx.explicit_deadline { cx.deadline } else { until + AFTER_POLL };
         Ok(Poll { cx: RequestContext { deadline, ..cx.clone() }, filter, batch: batch as usize, until })
     }
@@ -328,9 +327,24 @@ impl BrokerService {
     }
 }
 
+/// Limits a poll to `max`, and ends it in time for a deadline that is `left` away.
+fn granted_poll_time(requested: Duration, max: Duration, left: Duration) -> Duration {
+    requested.min(max).min(left.saturating_sub(POLL_MARGIN))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn granted_poll_is_capped_and_ends_before_the_deadline() {
+        let ms = Duration::from_millis;
+        let poll_ms = |requested, left| granted_poll_time(ms(requested), ms(6_000), ms(left)).as_millis();
+        assert_eq!(poll_ms(5_000, 8_000), 5_000);
+        assert_eq!(poll_ms(40_000, 40_000), 6_000);
+        assert_eq!(poll_ms(3_000, 3_000), 2_700);
+        assert_eq!(poll_ms(3_000, 100), 0);
+    }
 
     #[test]
     fn derived_poll_leaves_half_the_request_timeout() {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::{PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::v2;
-use mq_timing::speed_bound;
 
 use crate::pop::{duration, named_queue, put};
+use crate::receiving::wake_bound;
 use crate::support::{
     Client, OK, admin, cluster, code, handle, leader, message, put_group, put_topic, receive_and_hold,
     resource, stable_leader, start, wait_for_leader, wait_until,
@@ -359,7 +359,7 @@ async fn every_node_rejects_unknown_names_within_a_second() {
         ];
         assert_eq!(codes, [40_402, 40_402, 40_402, 40_403], "{}", config.node);
         assert!(
-            start_time.elapsed() < speed_bound(Duration::from_secs(1)),
+            start_time.elapsed() < wake_bound(Duration::from_secs(1)),
             "all four took {:?}",
             start_time.elapsed()
         );

@@ -53,6 +53,7 @@ async fn long_poll_returns_on_a_message_or_before_the_client_deadline() {
         let poller = with_deadline(40);
         let (took, status, _) = timed(&poller, receive_and_hold("g", "rust", 40_000)).await;
         assert!(status == 40_401 && lasted_ms(took, 5_500, 6_500), "{status} after {took:?}");
+        assert!(took < Duration::from_secs(30), "the maximum poll time was ignored: {took:?}");
     };
     // The broker responds only 300 ms before this deadline.
     let short = async {

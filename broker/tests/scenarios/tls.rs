@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use hyper_util::rt::TokioIo;
 use mq_broker::tls::{TlsMode, TlsSection};
 use mq_broker::{Broker, Config};
+use mq_node::listener::HANDSHAKE_TIMEOUT;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_runtime::process::StartFailure;
 use mq_runtime::shutdown::Shutdown;
@@ -75,6 +76,11 @@ async fn one_port_serves_tls_and_plaintext() {
     crate::support::stop(brokers).await;
 }
 
+/// A connection that is closed within this time was rejected and did not time out.
+fn rejection_bound() -> Duration {
+    speed_bound(Duration::from_secs(2)).min(HANDSHAKE_TIMEOUT)
+}
+
 /// An invalid handshake is closed immediately, and a stalled one after the same 5 s as a silent connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unfinished_handshake_is_closed() {
@@ -90,7 +96,7 @@ async fn an_unfinished_handshake_is_closed() {
     let mut rest = Vec::new();
     tokio::time::timeout(DEADLINE, invalid.read_to_end(&mut rest)).await.expect("closed").ok();
     assert!(
-        start_time.elapsed() < speed_bound(Duration::from_secs(2)),
+        start_time.elapsed() < rejection_bound(),
         "an invalid handshake is closed immediately: {:?}",
         start_time.elapsed()
     );
@@ -129,12 +135,12 @@ async fn tls_required_has_no_fallback() {
     let brokers = start(std::slice::from_ref(&config)).await;
     let secure = client_over_tls(&config, &pem).await;
     secure.store(message("t", "x")).await;
+    let start_time = Instant::now();
     let mut plain = TcpStream::connect(&config.client_listen).await.expect("connected");
     plain.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("sent");
     let mut rest = Vec::new();
-    let closed =
-        tokio::time::timeout(speed_bound(Duration::from_secs(2)), plain.read_to_end(&mut rest)).await;
-    closed.expect("closed at once").ok();
+    tokio::time::timeout(DEADLINE, plain.read_to_end(&mut rest)).await.expect("closed").ok();
+    assert!(start_time.elapsed() < rejection_bound(), "closed only after {:?}", start_time.elapsed());
     assert!(rest.is_empty(), "expected no response bytes: {rest:?}");
     crate::support::stop(brokers).await;
 }

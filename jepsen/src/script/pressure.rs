@@ -73,6 +73,7 @@ where
             biased;
             Some((sender, outcome)) = in_flight.next() => {
                 counts.record(outcome);
+                counts.acknowledged_under_load = counts.acknowledged;
                 idle.push(sender);
             }
             _ = ticks.tick(), if in_flight.len() < SENDERS_MAX => {
@@ -81,7 +82,6 @@ where
             }
         }
     }
-    counts.acknowledged_under_load = counts.acknowledged;
     while let Some((_, outcome)) = in_flight.next().await {
         counts.record(outcome);
     }
@@ -89,8 +89,9 @@ where
 }
 
 impl Runner {
-    /// Overloads throttled disks for `time`. Asserts that memory stays within 120% of the budget and, under speed
-    /// bounds, that the overload is reached, the term does not change, and nearly all failed sends are definite rejections.
+    /// Overloads throttled disks for `time`, or without speed bounds for longer until the overload is reached.
+    /// Asserts that memory stays within 120% of the budget and, under speed bounds, that the term does not
+    /// change and nearly all failed sends are definite rejections.
     pub(super) async fn pressure(&mut self, time: Duration, budget_mib: u64, padding: usize) -> StepResult {
         let leader = self.await_any_leader().await?;
         let term = self.view(&leader).await.map(|view| view.group.term);
@@ -106,8 +107,8 @@ impl Runner {
         let slow = SlowDisks::set(&dirs, DISK_BYTES_PER_SECOND)
             .map_err(|problem| StepError::Unmet(format!("{problem:#}")))?;
         let (shared, to) = (&Arc::clone(&self.shared), &leader);
-        let end = Instant::now() + time;
-        let is_over = |_: &Counts| Instant::now() >= end;
+        let (began, limit) = (Instant::now(), speed::bound(time));
+        let is_over = |counts: &Counts| began.elapsed() >= if counts.is_pressure() { time } else { limit };
         let senders = offer(padding, is_over, |idle: Option<Client>| async move {
             let mut client = idle.unwrap_or_else(|| Client::with_padding(shared, padding));
             let outcome = client.send(to, false).await;
@@ -129,25 +130,21 @@ impl Runner {
         let after = self.view(&leader).await.map(|view| view.group.term);
         let Counts { offered, acknowledged_under_load, acknowledged, rejected, unknown } = counts;
         let text = format!(
-            "{offered} sends of {padding} bytes in {time:?}, {acknowledged_under_load} acknowledged under load, {acknowledged} in total, \
+            "{offered} sends of {padding} bytes in at least {time:?}, {acknowledged_under_load} acknowledged under load, {acknowledged} in total, \
              {rejected} rejected, {unknown} unknown; peak memory in MiB {most:?}, budget {budget_mib}"
         );
         println!("         {text}");
-        let took_effect = (counts.is_pressure() || speed::enforced()).then_some(counts.is_pressure());
-        self.record_fault("slow-disk", "all", "probe", took_effect, text.clone());
+        self.record_fault("slow-disk", "all", "probe", Some(counts.is_pressure()), text.clone());
         if most.values().any(|most| *most > budget_mib + budget_mib * MEMORY_SLACK_PERCENT / 100) {
             return Err(StepError::Violation("memory", text));
         }
-        if !speed::enforced() {
-            return Ok(());
-        }
-        if after != term {
+        if speed::enforced() && after != term {
             return Err(StepError::Violation(
                 "leader",
                 format!("term {term:?} before, {after:?} after; {text}"),
             ));
         }
-        if unknown > offered / SENDS_PER_UNKNOWN {
+        if speed::enforced() && unknown > offered / SENDS_PER_UNKNOWN {
             return Err(StepError::Violation("untyped", text));
         }
         if !counts.is_pressure() {

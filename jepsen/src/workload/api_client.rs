@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 use super::client::WorkloadClient;
 use super::driver::Context;
 use crate::generator::ProcessNumber;
-use crate::history::record::{Kind, Payload};
+use crate::history::record::{Cause, Kind, Payload};
 use crate::rpc::{Channel, Connector, RequestError};
 
 /// More than the number of clients of a workload.
@@ -49,6 +49,11 @@ impl ApiClient {
     pub(super) fn replace_connector(&mut self, connector: Connector) -> Connector {
         self.open = None;
         std::mem::replace(&mut self.connector, connector)
+    }
+
+    /// Returns the error of the last operation, if it failed.
+    pub(super) fn last_failure(&self) -> Option<&Cause> {
+        self.client.last_failure()
     }
 
     pub(super) fn random(&mut self) -> &mut ChaCha8Rng {

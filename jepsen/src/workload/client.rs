@@ -85,6 +85,7 @@ pub(super) struct WorkloadClient {
     producer: Option<Producer>,
     /// Nodes that got retries of the pending operation.
     retried_at: Vec<String>,
+    last_failure: Option<Cause>,
     /// This client's random stream.
     pub(super) random: ChaCha8Rng,
 }
@@ -99,6 +100,7 @@ impl WorkloadClient {
             connection,
             producer: None,
             retried_at: Vec::new(),
+            last_failure: None,
             random: stream(seed, name),
         }
     }
@@ -212,6 +214,11 @@ impl WorkloadClient {
         self.process.get()
     }
 
+    /// Returns the error of the last operation, if it failed.
+    pub(super) fn last_failure(&self) -> Option<&Cause> {
+        self.last_failure.as_ref()
+    }
+
     /// Records an invocation.
     pub(super) fn begin(&self, op: Payload, node: &str) -> Process {
         let process = Process::Worker(self.process.get());
@@ -229,6 +236,7 @@ impl WorkloadClient {
         cause: Option<Cause>,
     ) {
         let nodes = std::iter::once(node.to_owned()).chain(self.retried_at.drain(..)).collect();
+        self.last_failure.clone_from(&cause);
         self.recorder.record(process, kind, op, nodes, cause);
         if kind == Kind::Info {
             self.process.retire();

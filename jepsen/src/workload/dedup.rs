@@ -62,7 +62,8 @@ impl Driver for Dedup {
         let mut streak = Streak::new(FINAL_OPERATIONS);
         while streak.needs_more() {
             let message = producer.new_message();
-            streak.record(producer.attempt(message).await);
+            let is_acknowledged = producer.attempt(message).await;
+            streak.record(is_acknowledged, producer.client.last_failure());
         }
         producer.flush().await;
         scanned::scan(context, &log::Plan::new(context, 0)).await;

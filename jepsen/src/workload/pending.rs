@@ -334,15 +334,26 @@ impl Load {
         let mut worker = Worker::new(&self.shared, "probe", 0, (first_process, 1));
         let mut streak = Streak::new(count);
         while streak.needs_more() {
+            let began = Instant::now();
             let Some((mid, handle)) = worker.hold(1_000, false).await else {
-                streak.record(false);
+                streak.record(false, worker.client.last_failure());
                 continue;
             };
             worker.follow_ups.clear();
-            streak.record(match self.shared.plan.kind {
+            let is_acknowledged = match self.shared.plan.kind {
                 PendingKind::Delay => true,
                 PendingKind::Transaction => worker.perform(&mid, &handle, Action::End { commit: true }).await,
+            };
+            let cause = worker.client.last_failure();
+            let is_over = cause.is_some_and(|cause| {
+                cause.code.parse::<i32>() == Ok(mq_protocol::v2::Code::InvalidTransactionId as i32)
             });
+            // The broker checks a transaction after 1.5 s, and the answer may roll it back before a late commit.
+            if is_over && began.elapsed() >= Duration::from_millis(1_500) {
+                streak.record_timeout();
+            } else {
+                streak.record(is_acknowledged, cause);
+            }
         }
         streak.acknowledged()
     }

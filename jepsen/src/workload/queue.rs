@@ -409,7 +409,8 @@ impl Load {
         let mut worker = Worker::new(&self.shared, "probe", 0, first_process);
         let mut streak = Streak::new(count);
         while streak.needs_more() {
-            streak.record(worker.send(false).await);
+            let is_acknowledged = worker.send(false).await;
+            streak.record(is_acknowledged, worker.client.last_failure());
         }
         streak.acknowledged()
     }

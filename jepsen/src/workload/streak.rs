@@ -2,10 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use crate::history::record::Cause;
 use crate::speed;
 
-/// A stall of the machine can cause a timeout or an election at any time. Unless speed bounds apply, a failure
-/// before the deadline therefore restarts the count.
+/// Returns whether a request timed out or found no leader.
+fn is_stall(cause: &Cause) -> bool {
+    // tonic reports a request timeout as CANCELLED (1), and a connect timeout like any other connect error.
+    matches!(cause.code.as_str(), "deadline" | "grpc-1" | "grpc-4" | "connect" | "40800" | "50002" | "50400")
+}
+
+/// A stall of the machine can cause a timeout or an election at any time. Unless speed bounds apply, such a
+/// failure before the deadline therefore restarts the count.
 #[derive(Debug)]
 pub(super) struct Streak {
     length: u64,
@@ -23,8 +30,17 @@ impl Streak {
         self.issued < self.length
     }
 
-    pub(super) fn record(&mut self, is_acknowledged: bool) {
-        if is_acknowledged || Instant::now() >= self.deadline {
+    pub(super) fn record(&mut self, is_acknowledged: bool, cause: Option<&Cause>) {
+        self.count(is_acknowledged, cause.is_some_and(is_stall));
+    }
+
+    /// Records a timeout that the error code does not show.
+    pub(super) fn record_timeout(&mut self) {
+        self.count(false, true);
+    }
+
+    fn count(&mut self, is_acknowledged: bool, stalled: bool) {
+        if is_acknowledged || !stalled || Instant::now() >= self.deadline {
             self.issued += 1;
             self.acknowledged += u64::from(is_acknowledged);
         } else {
@@ -44,13 +60,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_restarts_the_count_only_before_the_deadline() {
-        for (left, expected) in [(mq_timing::NEVER, (true, 1)), (Duration::ZERO, (false, 2))] {
+    fn only_a_stall_before_the_deadline_restarts_the_count() {
+        for (code, left, expected) in [
+            ("deadline", mq_timing::NEVER, (true, 1)),
+            ("50002", mq_timing::NEVER, (true, 1)),
+            ("50001", mq_timing::NEVER, (false, 2)),
+            ("deadline", Duration::ZERO, (false, 2)),
+        ] {
+            let cause = Cause { code: code.into(), msg: String::new() };
             let mut streak = Streak { deadline: Instant::now() + left, ..Streak::new(3) };
             for is_acknowledged in [true, false, true] {
-                streak.record(is_acknowledged);
+                streak.record(is_acknowledged, (!is_acknowledged).then_some(&cause));
             }
-            assert_eq!((streak.needs_more(), streak.acknowledged()), expected);
+            assert_eq!((streak.needs_more(), streak.acknowledged()), expected, "{code}");
         }
     }
 }

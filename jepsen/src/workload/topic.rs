@@ -126,7 +126,8 @@ impl Driver for Topics {
             let mut streak = Streak::new(FINAL_OPERATIONS);
             while streak.needs_more() {
                 reader.read(&copy, false).await;
-                streak.record(sender.send(&copy).await);
+                let is_acknowledged = sender.send(&copy).await;
+                streak.record(is_acknowledged, sender.client.last_failure());
             }
             acknowledged = acknowledged.min(streak.acknowledged());
         }

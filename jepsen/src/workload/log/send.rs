@@ -9,7 +9,7 @@ use rand::Rng;
 use super::Shared;
 use crate::body;
 use crate::generator::Pacer;
-use crate::history::record::Payload;
+use crate::history::record::{Cause, Payload};
 use crate::rpc::Outgoing;
 use crate::workload::client::{Route, WorkloadClient};
 
@@ -38,6 +38,11 @@ impl Sender {
                 self.client.renew();
             }
         }
+    }
+
+    /// Returns the error of the last operation, if it failed.
+    pub(super) fn last_failure(&self) -> Option<&Cause> {
+        self.client.last_failure()
     }
 
     /// Sends one message. Returns whether it was acknowledged.

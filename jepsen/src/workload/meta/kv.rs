@@ -7,7 +7,7 @@ use rand::Rng;
 use super::KV_WORKERS;
 use crate::generator::Pacer;
 use crate::history::meta::{Entry, KvChange, KvList, KvRead, MetaOp};
-use crate::history::record::Payload;
+use crate::history::record::{Cause, Payload};
 use crate::rpc::names;
 use crate::workload::api_client::{Access, ApiClient};
 use crate::workload::workers::Worker;
@@ -53,6 +53,11 @@ impl KvWorker {
         let change = KvChange { key, value, expected, revision: 0, unchanged: None };
         let op = |change| Payload::Meta(MetaOp::KvChange(change));
         self.client.call(Access::Write, op, change, names::change).await.is_some()
+    }
+
+    /// Returns the error of the last operation, if it failed.
+    pub(super) fn last_failure(&self) -> Option<&Cause> {
+        self.client.last_failure()
     }
 
     /// Reads a key and changes it if its revision is still the same. Returns whether the outcome is known.

@@ -79,7 +79,8 @@ impl Driver for Meta {
         let mut worker = KvWorker::new(name_client(context, PROBE_PROCESS), PROBE_PROCESS, 0);
         let mut streak = Streak::new(FINAL_OPERATIONS);
         while streak.needs_more() {
-            streak.record(worker.compare_and_set().await);
+            let is_acknowledged = worker.compare_and_set().await;
+            streak.record(is_acknowledged, worker.last_failure());
             worker.list(false).await;
             reader.read_route(false).await;
         }

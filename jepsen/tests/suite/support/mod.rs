@@ -4,9 +4,6 @@ use mq_jepsen::checker::{Anomaly, check};
 use mq_jepsen::history::History;
 use mq_jepsen::history::record::{Header, Record, SCHEMA};
 
-/// Number of mutated histories that a test checks. `make long` checks those of all seeds.
-const MUTATIONS: u64 = 25;
-
 /// Builds a history from ordered records, assigning their indices.
 pub fn history(
     workload: &str,
@@ -60,9 +57,6 @@ pub fn mutated(
         }
         let names: Vec<_> = anomalies(&history).into_iter().map(|anomaly| anomaly.name).collect();
         assert!(names.contains(&expected), "seed {seed}: {expected} is not among {names:?}");
-        if changed == MUTATIONS && !mq_timing::speed_bounds() {
-            return;
-        }
     }
     assert!(changed > seeds / 2, "only {changed} of {seeds} histories could be mutated");
 }
