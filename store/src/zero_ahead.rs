@@ -281,8 +281,7 @@ mod tests {
     #[test]
     fn zeroing_never_overwrites_data() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let seeds = if mq_timing::speed_bounds() { 40 } else { 10 };
-        for seed in 0..seeds {
+        for seed in 0..40 {
             let mut ahead = ZeroAhead::new(Arc::new(OsFileSystem), 64 << 10, SIZE);
             for base in [0, SIZE, 2 * SIZE] {
                 let segment = segment(dir.path(), base);

@@ -43,6 +43,9 @@ async fn metrics_are_guarded_and_probes_stay_open() {
         let plain = async || TcpStream::connect(address).await.expect("listens");
         let secure = async || connect(address, "localhost", ca.client(None, &["h2", "http/1.1"])).await;
         let _idle = plain().await;
+        // Past its handshake, a connection outlives the wait below unless the stop closes it.
+        let mut unfinished = plain().await;
+        unfinished.write_all(b"GET /livez HTTP/1.1\r\n").await.expect("writes");
 
         assert!(get(plain().await, "/readyz", "").await.starts_with("HTTP/1.1 200 "));
         secure().await.expect_err("no certificate yet");

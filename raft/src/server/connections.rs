@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::Stream;
 use mq_node::listener::{HANDSHAKE_TIMEOUT, Io, accept_node};
@@ -30,8 +31,7 @@ pub(crate) fn accept(
     limit: usize,
     tls: NodeTls,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
-    let permits = Arc::new(Semaphore::new(limit));
-    let acceptor = Acceptor { listener, tls, permits, handshakes: JoinSet::new(), by_age: VecDeque::new() };
+    let acceptor = Acceptor::new(listener, limit, tls, HANDSHAKE_TIMEOUT);
     futures::stream::unfold(
         acceptor,
         |mut acceptor| async move { Some((Ok(acceptor.next().await), acceptor)) },
@@ -46,12 +46,25 @@ pub fn connections(listener: Listener, limit: usize) -> impl Stream<Item = io::R
 struct Acceptor {
     listener: Listener,
     tls: NodeTls,
+    handshake_timeout: Duration,
     permits: Arc<Semaphore>,
     handshakes: JoinSet<Option<Connection>>,
     by_age: VecDeque<AbortHandle>,
 }
 
 impl Acceptor {
+    fn new(listener: Listener, limit: usize, tls: NodeTls, handshake_timeout: Duration) -> Self {
+        let permits = Arc::new(Semaphore::new(limit));
+        Self {
+            listener,
+            tls,
+            handshake_timeout,
+            permits,
+            handshakes: JoinSet::new(),
+            by_age: VecDeque::new(),
+        }
+    }
+
     async fn next(&mut self) -> Connection {
         loop {
             tokio::select! {
@@ -82,7 +95,7 @@ impl Acceptor {
             let stream = accept_node(stream, peer, &tls).await?;
             Some(Connection { stream, info, _permit: permits.acquire_owned().await.ok()? })
         };
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake);
+        let handshake = tokio::time::timeout(self.handshake_timeout, handshake);
         self.by_age.push_back(self.handshakes.spawn(async move { handshake.await.ok()? }));
     }
 }
@@ -139,5 +152,33 @@ impl AsyncWrite for Connection {
 
     fn is_write_vectored(&self) -> bool {
         self.stream.is_write_vectored()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mq_timing::{DEADLINE, NEVER};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn oldest_silent_connection_makes_room_without_timing_out() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("bound");
+        let sockets = sockets::Sockets::new();
+        let mut acceptor = Acceptor::new(sockets.listener(listener), 1, NodeTls::default(), NEVER);
+        let peers = async {
+            let mut streams = Vec::new();
+            for _ in 0..=HANDSHAKES_MAX {
+                streams.push(TcpStream::connect(address).await.expect("listens"));
+            }
+            streams[0].read_u8().await.expect_err("closed");
+            streams[HANDSHAKES_MAX].write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.expect("writes");
+            streams
+        };
+        let served = tokio::time::timeout(DEADLINE, futures::future::join(acceptor.next(), peers)).await;
+        assert!(served.is_ok(), "the newest connection replaces the oldest");
     }
 }

@@ -45,6 +45,8 @@ pub struct Transport {
     sockets: Sockets,
     pub(crate) peers: Arc<Peers>,
     pub(crate) faults: Arc<Faults>,
+    #[cfg(feature = "testkit")]
+    pub(crate) disk_stall_cap: Mutex<Duration>,
     running: Mutex<Option<Running>>,
 }
 
@@ -112,6 +114,8 @@ impl Transport {
         Ok(Arc::new(Self {
             peers: Arc::new(Peers::new(handle.clone(), tls)),
             faults: Arc::default(),
+            #[cfg(feature = "testkit")]
+            disk_stall_cap: Mutex::new(Duration::MAX),
             handle,
             address,
             groups,

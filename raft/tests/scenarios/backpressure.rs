@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options};
-use mq_raft::{Limits, ProposeError, RaftGroup};
+use mq_raft::{Limits, Lost, ProposeError, RaftGroup};
 use mq_store::{EncodedItem, Term};
-use mq_timing::speed_bounds;
+use mq_timing::{DEADLINE, speed_bounds};
 use parking_lot::Mutex;
 
 use crate::hooked_fs::{Hook, HookedFs};
@@ -52,7 +52,8 @@ struct Outcomes {
 async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64, started_at: Instant) {
     let mut body = vec![7; BODY_LEN];
     for number in (sender..).step_by(usize::try_from(SENDERS).expect("fits in usize")) {
-        if started_at.elapsed() > run_time() {
+        let limit = if outcomes.acknowledged.lock().is_empty() { DEADLINE } else { run_time() };
+        if started_at.elapsed() > limit {
             return;
         }
         body[..8].copy_from_slice(&number.to_le_bytes());
@@ -66,6 +67,9 @@ async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             Err(error) => {
+                // The short lease of a timed run can lapse until the window has adapted.
+                let lease_lapsed = speed_bounds() && matches!(error, ProposeError::NoQuorum);
+                assert!(lease_lapsed || matches!(error, ProposeError::Unknown(Lost::Deadline)), "{error:?}");
                 if !error.certainly_not_stored() {
                     outcomes.unknown.lock().insert(number);
                 }
@@ -115,6 +119,7 @@ async fn overload_is_rejected_as_busy_and_loses_nothing() {
         "{offered} offered, {sent} acknowledged, {busy} busy, {} unknown, window {min_window}",
         unknown.len()
     );
+    assert!(sent > 0, "nothing was acknowledged");
     assert!(busy > 0, "no overload");
     if speed_bounds() {
         assert!(offered >= 5 * sent, "{offered} offered, {sent} acknowledged: no overload");

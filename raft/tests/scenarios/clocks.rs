@@ -6,40 +6,49 @@ use std::time::{Duration, Instant};
 
 use mq_raft::RaftGroup;
 use mq_raft::testkit::{Cluster, Options};
-use mq_runtime::clock::{Clock, SystemClock};
+use mq_runtime::clock::{Clock, ManualClock};
 use mq_store::commit_log::FrameKind;
 use mq_store::{LogIndex, Term};
-use mq_timing::speed_bound;
 
 use crate::support::soon;
 
 const HOUR: i64 = 3_600_000;
+const START_MS: u64 = 1_800_000_000_000;
 
-/// The system clock with a wall clock offset in ms.
-#[derive(Debug, Default)]
-struct SkewedClock(AtomicI64);
+/// A shared clock with a wall clock offset.
+#[derive(Debug)]
+struct SkewedClock {
+    time: Arc<ManualClock>,
+    skew_ms: AtomicI64,
+}
 
 impl SkewedClock {
     fn set(&self, skew_ms: i64) {
-        self.0.store(skew_ms, Ordering::SeqCst);
+        self.skew_ms.store(skew_ms, Ordering::SeqCst);
     }
 }
 
 impl Clock for SkewedClock {
     fn wall_ms(&self) -> u64 {
-        SystemClock.wall_ms().saturating_add_signed(self.0.load(Ordering::SeqCst))
+        // One counter for both times, so that no member sees half of an advance.
+        (START_MS + self.time.monotonic_ms()).saturating_add_signed(self.skew_ms.load(Ordering::SeqCst))
     }
 
     fn monotonic_ms(&self) -> u64 {
-        SystemClock.monotonic_ms()
+        self.time.monotonic_ms()
     }
 }
 
-async fn cluster(data_dir: &std::path::Path, options: Options) -> (Cluster, Vec<Arc<SkewedClock>>) {
-    let clocks: Vec<Arc<SkewedClock>> = (0..3).map(|_| Arc::default()).collect();
+async fn cluster(
+    data_dir: &std::path::Path,
+    options: Options,
+) -> (Cluster, Arc<ManualClock>, Vec<Arc<SkewedClock>>) {
+    let time = Arc::new(ManualClock::new(START_MS));
+    let clocks: Vec<_> =
+        (0..3).map(|_| Arc::new(SkewedClock { time: time.clone(), skew_ms: AtomicI64::new(0) })).collect();
     let shared = clocks.iter().map(|clock| clock.clone() as Arc<dyn Clock>).collect();
     let options = Options { clocks: shared, ..options };
-    (Cluster::started(3, data_dir.to_path_buf(), options).await.expect("starts"), clocks)
+    (Cluster::started(3, data_dir.to_path_buf(), options).await.expect("starts"), time, clocks)
 }
 
 /// Returns (store time, lease time) of every items frame, in log order.
@@ -62,41 +71,28 @@ fn assert_monotonic(times: &[(u64, u64)]) {
     }
 }
 
-/// A stall can make lease time fall behind the measured time, but never run ahead of it.
-fn assert_lease_kept_pace(advanced_ms: u64, since: Instant, tolerance_ms: u64) {
-    let [advanced, tolerance] = [advanced_ms, tolerance_ms].map(Duration::from_millis);
-    let elapsed = since.elapsed();
-    assert!(
-        advanced < elapsed + tolerance && elapsed < advanced + speed_bound(tolerance),
-        "lease time advanced by {advanced:?} in {elapsed:?}"
-    );
-}
-
 /// The leader's wall clock strobes by an hour in both directions.
 #[tokio::test(flavor = "multi_thread")]
 async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, clocks) = cluster(data_dir.path(), Options::steady()).await;
+    let (mut cluster, time, clocks) = cluster(data_dir.path(), Options::steady()).await;
     let (id, term) = cluster.leader().await;
     let group = cluster.group(id).clone();
     let leader_clock = &clocks[usize::try_from(id - 1).expect("fits in usize")];
-    let (started_at, lease) = (Instant::now(), group.lease_now());
+    let lease = group.lease_now();
     let mut due = group.due_time();
     for step in 0..40 {
         leader_clock.set(if step % 2 == 0 { HOUR } else { -HOUR });
         cluster.propose(id, term, b"x").await.expect("the leader does not change");
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let (now, wall_now) = (group.due_time(), SystemClock.wall_ms());
+        time.advance(100);
+        let (now, wall_now) = (group.due_time(), time.wall_ms());
         assert!(now >= due, "due time decreased from {due} to {now}");
         assert!(now <= wall_now, "due time is {} ms early", now - wall_now);
-        assert!(
-            Duration::from_millis(wall_now - now) < speed_bound(Duration::from_secs(2)),
-            "due time is {} ms late",
-            wall_now - now
-        );
+        assert!(wall_now - now < 2_000, "due time is {} ms late", wall_now - now);
         due = now;
     }
-    assert_lease_kept_pace(group.lease_now() - lease, started_at, 100);
+    assert_eq!(group.lease_now() - lease, time.monotonic_ms());
     assert_eq!(cluster.leader().await, (id, term), "no election");
     assert_monotonic(&times(&cluster, id));
     cluster.stop().await;
@@ -106,17 +102,21 @@ async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time
 #[tokio::test(flavor = "multi_thread")]
 async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, clocks) = cluster(data_dir.path(), Options::default()).await;
+    let (mut cluster, time, clocks) = cluster(data_dir.path(), Options::default()).await;
     clocks[1].set(5_000);
     clocks[2].set(-5_000);
     let (mut leaders, mut killed) = (std::collections::BTreeSet::new(), 0);
     let (mut id, mut term) = cluster.leader().await;
-    let (started_at, lease) = (Instant::now(), cluster.group(id).lease_now());
+    let lease = cluster.group(id).lease_now();
     for round in 0..8_u64 {
         leaders.insert(id);
+        let mut index = 0;
         for _ in 0..10 {
-            cluster.propose_anywhere(&round.to_le_bytes()).await;
+            index = cluster.propose_anywhere(&round.to_le_bytes()).await.id.index.0;
         }
+        // A frame in transit while the clock advances would leave its receiver behind.
+        cluster.applied(index).await;
+        time.advance(100);
         if round % 4 == 3 {
             cluster.kill(id).await;
             killed += 1;
@@ -134,7 +134,7 @@ async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() 
     let last = cluster.propose_anywhere(b"end").await;
     assert!(leaders.len() > 1 && killed == 2, "leaders: {leaders:?}");
     let (id, _) = cluster.leader().await;
-    assert_lease_kept_pace(cluster.group(id).lease_now() - lease, started_at, 500);
+    assert_eq!(cluster.group(id).lease_now() - lease, time.monotonic_ms());
     cluster.applied(last.id.index.0).await;
     let all: Vec<_> = (1..=3).map(|id| times(&cluster, id)).collect();
     assert!(all[0].len() >= 81, "{} frames", all[0].len());
@@ -178,7 +178,7 @@ fn lead_over(cluster: &Cluster, leader: u64) -> impl Fn(&RaftGroup) -> u128 + us
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_leads() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, _) = cluster(data_dir.path(), Options::default()).await;
+    let mut cluster = Cluster::started(3, data_dir.path().into(), Options::default()).await.expect("starts");
     let (ahead, leader, term) = restart_the_quorum(&mut cluster).await;
     let lead = lead_over(&cluster, leader);
     cluster.heal();
@@ -203,7 +203,7 @@ async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_leads()
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_votes() {
     let data_dir = tempfile::tempdir().expect("a directory");
-    let (mut cluster, _) = cluster(data_dir.path(), Options::default()).await;
+    let mut cluster = Cluster::started(3, data_dir.path().into(), Options::default()).await.expect("starts");
     let (_, leader, term) = restart_the_quorum(&mut cluster).await;
     let lead = lead_over(&cluster, leader);
     cluster.kill(leader).await;

@@ -13,6 +13,9 @@ use tokio::net::TcpStream;
 use crate::hooked_fs::{Hook, HookedFs};
 use crate::support::{soon, steady_unless_timed};
 
+/// A stall at which the disk counts as hung, but the node stays on the network.
+const HUNG: Duration = Duration::from_secs(3);
+
 /// Blocks file syncs while the disk is set to hang.
 #[derive(Debug, Default)]
 struct Gate {
@@ -50,6 +53,8 @@ async fn gated_cluster(options: Options) -> (tempfile::TempDir, Vec<Arc<Gate>>, 
 async fn leader_with_hung_disk_transfers_leadership() {
     let (_dir, gates, mut cluster) = gated_cluster(steady_unless_timed()).await;
     let (leader, term) = cluster.leader().await;
+    // The leader keeps sending heartbeats, so only a transfer can replace it.
+    cluster.cap_disk_stall(HUNG);
     let gate = &gates[usize::try_from(leader - 1).expect("fits in usize")];
     gate.set(true);
     let hung_at = Instant::now();
@@ -77,6 +82,11 @@ async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() 
     let (_dir, gates, mut cluster) = gated_cluster(Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let others = (1..=3).filter(|id| *id != leader);
+    // A follower that campaigned after a stall of the machine would hang on storing its vote.
+    for id in others.clone() {
+        cluster.group(id).step_aside().await;
+    }
+    cluster.cap_disk_stall(Duration::ZERO);
     let others: Vec<_> = others.map(|id| &gates[usize::try_from(id - 1).expect("fits in usize")]).collect();
     others.iter().for_each(|gate| gate.set(true));
     let hung_at = Instant::now();
@@ -84,14 +94,13 @@ async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() 
     // Wait twice the lease without any flush.
     let slow = tokio::time::timeout(Duration::from_millis(1_200), &mut in_flight).await;
     assert!(slow.is_err(), "acknowledged without a quorum: {slow:?}");
-    let read_started = Instant::now();
-    let read = cluster.group(leader).read_barrier(read_started + Duration::from_millis(400)).await;
-    // A stall can use up the lease, or the two seconds after which a slow disk counts as hung.
-    assert!(
-        read.is_ok() || !speed_bounds(),
-        "slow follower disks must not block reads: {read:?} after {:?}",
-        read_started.elapsed()
-    );
+    let deadline = Instant::now() + speed_bound(Duration::from_millis(400));
+    // A stall can use up the lease. Only responses that do not wait for the disk can renew it.
+    while let Err(error) = cluster.group(leader).read_barrier(deadline).await {
+        assert!(!speed_bounds() && Instant::now() < deadline, "slow follower disks block reads: {error:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    cluster.cap_disk_stall(HUNG);
     tokio::time::sleep((hung_at + Duration::from_millis(3_400)).saturating_duration_since(Instant::now()))
         .await;
     let deadline = soon();

@@ -1,8 +1,10 @@
 //! Failover time, and store time and lease time across a failover.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_raft::testkit::{Cluster, Options};
+use mq_runtime::clock::{Clock, ManualClock, SystemClock};
 use mq_timing::speed_bounds;
 
 use crate::support::{shorten_timers, steady_unless_timed};
@@ -58,25 +60,19 @@ async fn graceful_shutdown_transfers_leadership_first() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn times_are_monotonic_and_lease_time_continues_across_failover() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), Options::steady()).await.expect("three members");
-    let started_at = Instant::now();
+    let clock = Arc::new(ManualClock::new(SystemClock.wall_ms()));
+    let options = Options { clocks: vec![clock.clone() as Arc<dyn Clock>; 3], ..Options::steady() };
+    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let first = cluster.propose_anywhere(b"first").await;
-    let responded = Instant::now();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    // A frame in transit while the clock advances would leave its receiver behind.
+    cluster.applied(first.id.index.0).await;
+    clock.advance(300);
     let (leader, term) = cluster.leader().await;
     cluster.kill(leader).await;
+    clock.advance(200);
     cluster.leader_after(term).await;
-    // Each entry was timestamped between its proposal and its response.
-    let min_elapsed = u64::try_from(responded.elapsed().as_millis()).expect("fits in u64");
     let second = cluster.propose_anywhere(b"second").await;
-    let max_elapsed = u64::try_from(started_at.elapsed().as_millis()).expect("fits in u64");
-    // A delayed message leaves the lease time of its receiver behind.
-    let lease = second.lease_time - first.lease_time;
-    assert!(
-        (lease + 250 > min_elapsed || !speed_bounds()) && lease < max_elapsed + 250,
-        "{lease} ms of lease time in {min_elapsed} to {max_elapsed} ms"
-    );
+    assert_eq!(second.lease_time, first.lease_time + 500);
     // Restart all members at once: lease time may pause only while none is running.
     cluster.stop().await;
     shorten_timers(&mut cluster);

@@ -9,6 +9,8 @@ use mq_timing::{speed_bound, speed_bounds};
 use crate::support::{soon, steady_unless_timed, until};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a member stays ready after its last contact with a quorum.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn all_report(cluster: &Cluster, ids: &[u64], quorum: Quorum) -> bool {
     ids.iter().all(|id| cluster.group(*id).status().quorum == quorum)
@@ -27,6 +29,7 @@ async fn healthy(size: u64, options: Options) -> (tempfile::TempDir, Cluster, Ve
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_through_its_election() {
+    let before_any_contact = Instant::now();
     let (_dir, mut cluster, ids) = healthy(5, Options::default()).await;
     let (minority, majority) = ids.split_at(2);
     for one in minority {
@@ -37,8 +40,14 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
     }
     let started_at = Instant::now();
     // The majority stays ready only if its election takes less than three seconds.
-    while speed_bounds() && started_at.elapsed() < TIMEOUT {
-        assert!(all_report(&cluster, majority, Quorum::Reached), "flapped after {:?}", started_at.elapsed());
+    let sample_until =
+        if speed_bounds() { started_at + TIMEOUT } else { before_any_contact + CONTACT_TIMEOUT };
+    loop {
+        let is_ready = all_report(&cluster, majority, Quorum::Reached);
+        if Instant::now() >= sample_until {
+            break;
+        }
+        assert!(is_ready, "flapped after {:?}", started_at.elapsed());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let unreachable = |id: u64| cluster.group(id).status().unreachable.into_keys().collect::<Vec<_>>();

@@ -8,7 +8,7 @@ use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{GroupState, Leadership, MemberError, TransferError};
 use mq_store::Term;
 use mq_store::fs::{CrashingFs, FileSystem};
-use mq_timing::speed_bound;
+use mq_timing::{NEVER, speed_bound};
 
 use crate::support::{restart_with_short_timers, shorten_timers, soon, steady_unless_timed, until, voters};
 
@@ -184,17 +184,26 @@ async fn proposals_continue_while_a_transfer_waits_for_its_target() {
     let lagging = others(3, leader)[0];
     cluster.cut(leader, lagging);
     cluster.propose(leader, term, b"not on all").await.expect("acknowledged by two");
-    for _ in 0..2 {
+    let (deadline, mut still_waiting) = (soon(), false);
+    // A transfer gives up on a target that responded within the lease, and afterwards waits for it.
+    while !still_waiting {
         let started_at = Instant::now();
-        let transfer =
-            cluster.group(leader).transfer_leadership(Some(lagging), started_at + Duration::from_secs(3));
-        let (rejected, gap) = tokio::join!(biased; transfer, async {
-            cluster.propose_anywhere(b"meanwhile").await;
-            started_at.elapsed()
-        });
-        assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
+        assert!(started_at < deadline, "every transfer blocked proposals");
+        let transfer = cluster.group(leader).transfer_leadership(Some(lagging), started_at + NEVER);
+        let mut proposal = Box::pin(cluster.propose_anywhere(b"meanwhile"));
+        tokio::select! {
+            biased;
+            rejected = transfer => {
+                assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
+                proposal.await;
+            }
+            _ = &mut proposal => still_waiting = true,
+        }
+        let gap = started_at.elapsed();
         assert!(gap < speed_bound(Duration::from_secs(2)), "interrupted for {gap:?}");
     }
+    let rejected = cluster.group(leader).transfer_leadership(Some(lagging), Instant::now()).await;
+    assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
     cluster.stop().await;
 }
 

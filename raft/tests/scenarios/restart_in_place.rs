@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_timing::speed_bound;
 
@@ -59,6 +60,7 @@ async fn a_change_that_fails_stops_the_group_and_a_stopped_group_is_not_restarte
     assert!(cluster.member(1).fatal.lock().is_some(), "the group has stopped");
     cluster.propose(1, term, b"late").await.expect_err("a stopped group rejects proposals");
     group.restart_in_place(|_| panic!("not called")).await.expect_err("stopped");
+    assert!(group.shutdown().now_or_never().is_some(), "nothing is left to wait for");
     let started_at = Instant::now();
     cluster.stop().await;
     assert!(started_at.elapsed() < speed_bound(Duration::from_secs(5)), "shutdown does not block");
