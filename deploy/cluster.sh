@@ -69,15 +69,16 @@ usage() { sed -n '2,44s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; 
 
 # ---- processes -------------------------------------------------------------------------------------------
 
-# Field 22 of /proc/PID/stat; the name in field 2 may contain blanks and brackets, so count from its last ')'.
+# The functions that every wait calls use few command substitutions, because each one forks.
+
+# Sets REPLY to field 22 of /proc/PID/stat; the name in field 2 may contain blanks and brackets, so count from its last ')'.
 start_time() {
   local stat fields
-  { stat=$(<"/proc/$1/stat"); } 2>/dev/null || return 1
-  [ -n "$stat" ] || return 1 # the process ended during the read
+  { read -r stat <"/proc/$1/stat"; } 2>/dev/null || return 1
   read -ra fields <<<"${stat##*) }"
   # The state is that of the main thread; the others (field 20 counts all) hold locks and ports until the last has ended.
   [ "${fields[0]}" != Z ] || [ "${fields[17]}" -gt 1 ] || return 1
-  printf '%s' "${fields[19]}"
+  REPLY=${fields[19]}
 }
 
 process_state() { # letter of /proc/PID/stat: R S D T ...
@@ -93,7 +94,7 @@ pid_of() {
   local pid started
   [ -f "$dir/$1/pid" ] || return 1
   read -r pid started <"$dir/$1/pid" || return 1
-  [ "$(start_time "$pid")" = "$started" ] || return 1
+  start_time "$pid" && [ "$REPLY" = "$started" ] || return 1
   printf '%s' "$pid"
 }
 
@@ -101,11 +102,9 @@ alive() { pid_of "$1" >/dev/null; }
 
 # ---- ports and settings ----------------------------------------------------------------------------------
 
-number_of() { printf '%s' "${1:1}"; }
-
 # port_of NODE WHAT; WHAT: client console api raft metrics
 port_of() {
-  local i=$(($(number_of "$1") - 1)) kind=${1:0:1} offset
+  local i=$((${1:1} - 1)) kind=${1:0:1} offset
   if [ -z "$PORT_BASE" ]; then
     case $kind$2 in
       napi) offset=9876 ;; nraft) offset=9878 ;; nmetrics) offset=9879 ;;
@@ -151,20 +150,19 @@ remoting_ports() {
 # Releases without the remoting protocol reject its settings.
 speaks_remoting() { [[ $("$1/mqbroker" dev --help 2>/dev/null) == *--namesrv-listen* ]]; }
 
-listen_ip() { if [ -n "${NETWORK:-}" ]; then printf '%s.%s' "$NETWORK" "$(number_of "$1")"; else printf '127.0.0.1'; fi; }
-host() { if [ -n "${HOSTS:-}" ]; then printf '%s' "${HOSTS//%/$(number_of "$1")}"; else listen_ip "$1"; fi; }
-listener() { printf '%s:%s' "$(listen_ip "$1")" "$(port_of "$1" "$2")"; }
-address() { printf '%s:%s' "$(host "$1")" "$(port_of "$1" "$2")"; }
+listen_ip() { if [ -n "${NETWORK:-}" ]; then printf '%s.%s' "$NETWORK" "${1:1}"; else printf '127.0.0.1'; fi; }
+host() { if [ -n "${HOSTS:-}" ]; then printf '%s' "${HOSTS//%/${1:1}}"; else listen_ip "$1"; fi; }
+listener() { listen_ip "$1"; printf :; port_of "$1" "$2"; }
+address() { host "$1"; printf :; port_of "$1" "$2"; }
 
 # joined SEPARATOR WHAT NODE...: addresses of several nodes
 joined() {
-  local separator=$1 what=$2 out="" node
+  local separator=$1 what=$2 before="" node
   shift 2
-  for node in "$@"; do out+=${out:+$separator}$(address "$node" "$what"); done
-  printf '%s' "$out"
+  for node in "$@"; do printf '%s' "$before"; address "$node" "$what"; before=$separator; done
 }
 
-listening() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
+listening() { true 2>/dev/null 3<>"/dev/tcp/127.0.0.1/$1"; }
 
 # Ranges are handed out in rotation under a lock, so that concurrent callers get different ones even while a cluster
 # is not listening. Runs in a command substitution, whose end releases the lock.
@@ -335,7 +333,7 @@ resolve() {
 # ---- start, stop -----------------------------------------------------------------------------------------
 
 launch() {
-  local node=$1 program=mqbroker pid started pair ports arguments=() enter=()
+  local node=$1 program=mqbroker pid pair ports arguments=() enter=()
   if alive "$node"; then return 0; fi
   case $node in
     n*) program=mqnamesrv ;;
@@ -354,11 +352,11 @@ launch() {
   setsid nohup ${enter[@]+"${enter[@]}"} "$(<"$dir/$node/bin")/$program" --config "$dir/$node/config.toml" ${arguments[@]+"${arguments[@]}"} \
     </dev/null >>"$dir/$node/log" 2>&1 &
   pid=$!
-  if ! started=$(start_time "$pid"); then
+  if ! start_time "$pid"; then
     early_exit "$node"
     return 1
   fi
-  printf '%s %s\n' "$pid" "$started" >"$dir/$node/pid.tmp"
+  printf '%s %s\n' "$pid" "$REPLY" >"$dir/$node/pid.tmp"
   mv "$dir/$node/pid.tmp" "$dir/$node/pid"
 }
 
