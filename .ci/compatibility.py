@@ -51,7 +51,9 @@ def extract_baseline(cache: Path) -> Path:
     # Cargo tells the artifacts of two checkouts apart only by version, so the baseline needs one that no commit has.
     for name, before in (("Cargo.toml", r"\[workspace\.package\]"), ("Cargo.lock", r'name = "mq-.*"')):
         text = re.sub(rf'({before}\nversion = )".*"', rf'\1"{BASELINE_VERSION}+{BASELINE}"', released(name))
-        (source / name).write_text(text)
+        # With the current profiles, which end the manifest, both sides share their compiled dependencies.
+        profiles = "".join((ROOT / name).read_text().partition("\n[profile.")[1:])
+        (source / name).write_text(text.partition("\n[profile.")[0] + profiles)
     return source
 
 
