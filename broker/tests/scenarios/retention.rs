@@ -119,9 +119,12 @@ async fn slow_consumer_resumes_at_the_oldest_remaining_message() {
     }
     let expected: BTreeSet<u32> = (removed as u32..24).collect();
     assert_eq!(got, expected, "exactly the remaining messages of every queue");
-    let below = ReadQueueRequest { topic: "t".into(), from: 0, ..Default::default() };
+    // Up to three segments have expired, which empties the first queue. The last one holds the newest message.
+    let last = after.last().expect("a queue");
+    assert!(last.min_offset > 0, "{after:?}");
+    let below = ReadQueueRequest { topic: "t".into(), queue: last.queue, from: 0, ..Default::default() };
     let read = admin(&configs[0]).read_queue(below).await.expect("a response").into_inner();
-    assert_eq!(read.records.first().map(|record| record.offset), Some(after[0].min_offset));
+    assert_eq!(read.records.first().map(|record| record.offset), Some(last.min_offset));
     stop(brokers).await;
 }
 
