@@ -418,7 +418,7 @@ await_healthy() {
       tail -n 5 "$dir/status.err" | sed 's/^/  | /' >&2
       fail $UNAVAILABLE "no healthy cluster within $wait_s s; see: deploy/cluster.sh status --dir $dir"
     fi
-    sleep 0.1
+    sleep 0.3
   done
 }
 
@@ -449,7 +449,7 @@ stop_nodes() {
       for node in $left; do signal_node "$node" KILL; done
       end=$((SECONDS + 15))
     fi
-    sleep 0.05
+    sleep 0.1
   done
   for node in "$@"; do rm -f "$dir/$node/pid" "$dir/$node/stopping"; done
 }
