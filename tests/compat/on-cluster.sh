@@ -46,7 +46,7 @@ install_clients() { for client in "${clients[@]}"; do "$here/run.sh" "$client" -
 
 up() {
   local endpoints pattern
-  "$cluster" up --dir "$dir" --bin "$bin" --timers test "${layout_options[@]}" "$@" >"$work/up.log" || { cat "$work/up.log"; exit 1; }
+  "$cluster" up --dir "$dir" --bin "$bin" --timers "${COMPAT_TIMERS:-test}" "${layout_options[@]}" "$@" >"$work/up.log" || { cat "$work/up.log"; exit 1; }
   endpoints=$("$cluster" endpoints --dir "$dir")
   IFS=, read -ra nodes <<<"$(sed -n 's/^CLIENTS=//p' <<<"$endpoints")"
   names=$(sed -n 's/^NAMES=//p' <<<"$endpoints")

@@ -10,6 +10,7 @@
 #              COMPAT_SECURE=1  on a secure cluster, each client as a user of its own
 #              COMPAT_LAYOUT=ip  one broker group on IP addresses, instead of three with host names
 #              COMPAT_SKIP_FAILOVER=1  without parts 2 and 3
+#              COMPAT_TIMERS  the timer profile (default test); with wan, a short stall starts no election
 #              COMPAT_KILLS=N  part 2 N times, each with a leader of the time (default 1)
 #              COMPAT_SECONDS, COMPAT_RATE  how long and how many messages a second each client sends in parts 2 and 3
 #              MQ_SPEED_BOUNDS=1  also limits start-up times and gaps

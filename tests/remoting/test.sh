@@ -50,7 +50,7 @@ start_cluster() {
     security=(--secure)
     if [[ " ${peers[*]} " == *" go-2.1.2 "* ]]; then security+=(--allow-plaintext); fi
   fi
-  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers test "${security[@]}" \
+  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers wan "${security[@]}" \
     --set auto_create_topics=true --set remoting.vip_channel=true \
     --set limits.transaction_check_after_ms=2000 --set limits.transaction_check_interval_ms=3000 \
     --set limits.transaction_checks_max=100 >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
