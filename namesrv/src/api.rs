@@ -26,7 +26,6 @@ use mq_protocol::cluster::registry_server::RegistryServer;
 use mq_protocol::cluster::settings_admin_server::SettingsAdminServer;
 use mq_protocol::headers::{self, parse_timeout};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
-use mq_remoting::server::IDLE_TIMEOUT;
 use tokio::sync::Semaphore;
 use tonic::codegen::http;
 use tonic::service::Routes;
@@ -60,12 +59,7 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
     let (own, rocketmq) = (guarded(REQUEST_BYTES_MAX), guarded(ROUTE_QUERY_BYTES_MAX));
     let handler = RemotingApi::new(node.clone(), config, bound.address().port()).into_handler();
     let permits = Arc::new(Semaphore::new(connections_max as usize));
-    // The Java 5 client connects to every name server and stays silent on all but one.
-    let remoting = Remoting {
-        handshake_timeout: IDLE_TIMEOUT,
-        ..Remoting::new(node.tls.clients().clone(), permits, handler)
-    };
-    let bound = bound.with_remoting(remoting);
+    let bound = bound.with_remoting(Remoting::new(node.tls.clients().clone(), permits, handler));
     bound.serve_with(limits, node.tls.api(), move |request: http::Request<_>| {
         let timeout =
             request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));

@@ -28,8 +28,11 @@ pub(crate) use self::handshake::starts_with_tls;
 use self::handshake::{Protocol, handshake};
 use crate::tls::Security;
 
-/// Time for a new connection to complete the TLS handshake, if any, and send the preface.
+/// Time for a new connection to the Raft or monitoring port to complete its handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a port that serves clients, where it equals the idle timeout of remoting. A JVM with little CPU time takes
+/// seconds for its first TLS handshake, and the Java 5 client stays silent on all name servers but one.
+const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Streams that a peer may reset before they are accepted. Every request that times out while this process is
 /// paused leaves one, and exceeding the limit closes the connection.
 const PENDING_RESETS_MAX: usize = 4_096;
@@ -169,7 +172,7 @@ pub struct Remoting {
 impl Remoting {
     /// Creates the settings with the default handshake timeout.
     pub fn new(security: Security, permits: Arc<Semaphore>, handler: RemotingHandler) -> Self {
-        Self { security, permits, handshake_timeout: HANDSHAKE_TIMEOUT, handler }
+        Self { security, permits, handshake_timeout: CLIENT_HANDSHAKE_TIMEOUT, handler }
     }
 }
 
@@ -310,7 +313,7 @@ impl<H: Handler> Server<H> {
 
     async fn serve_connection(&self, stream: sockets::Connection, peer: Peer, permit: OwnedSemaphorePermit) {
         let (address, remoting) = (peer.address, self.remoting.as_ref());
-        let timeout = remoting.map_or(HANDSHAKE_TIMEOUT, |remoting| remoting.handshake_timeout);
+        let timeout = remoting.map_or(CLIENT_HANDSHAKE_TIMEOUT, |remoting| remoting.handshake_timeout);
         let handshake =
             handshake(stream, address, &self.security, remoting.map(|remoting| &remoting.security));
         match (self.stop.run_until_cancelled(tokio::time::timeout(timeout, handshake)).await, remoting) {

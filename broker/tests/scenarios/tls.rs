@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use hyper_util::rt::TokioIo;
 use mq_broker::tls::{TlsMode, TlsSection};
 use mq_broker::{Broker, Config};
-use mq_node::listener::HANDSHAKE_TIMEOUT;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_runtime::process::StartFailure;
 use mq_runtime::shutdown::Shutdown;
@@ -78,12 +77,11 @@ async fn one_port_serves_tls_and_plaintext() {
 
 /// A connection that is closed within this time was rejected and did not time out.
 fn rejection_bound() -> Duration {
-    speed_bound(Duration::from_secs(2)).min(HANDSHAKE_TIMEOUT)
+    speed_bound(Duration::from_secs(2))
 }
 
-/// An invalid handshake is closed immediately, and a stalled one after the same 5 s as a silent connection.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unfinished_handshake_is_closed() {
+async fn an_invalid_handshake_is_closed() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let config = dev_config(dir.path());
@@ -91,8 +89,6 @@ async fn an_unfinished_handshake_is_closed() {
     let start_time = Instant::now();
     let mut invalid = TcpStream::connect(&config.client_listen).await.expect("connected");
     invalid.write_all(&[22, 3, 1, 0, 5, 1, 2, 3, 4, 5]).await.expect("sent");
-    let mut stalled = TcpStream::connect(&config.client_listen).await.expect("connected");
-    stalled.write_all(&[22, 3, 1, 2, 0]).await.expect("sent");
     let mut rest = Vec::new();
     tokio::time::timeout(DEADLINE, invalid.read_to_end(&mut rest)).await.expect("closed").ok();
     assert!(
@@ -100,10 +96,6 @@ async fn an_unfinished_handshake_is_closed() {
         "an invalid handshake is closed immediately: {:?}",
         start_time.elapsed()
     );
-    rest.clear();
-    tokio::time::timeout(DEADLINE, stalled.read_to_end(&mut rest)).await.expect("closed").ok();
-    let waited = start_time.elapsed();
-    assert!((Duration::from_secs(4)..speed_bound(Duration::from_secs(9))).contains(&waited), "{waited:?}");
     crate::support::stop(brokers).await;
 }
 

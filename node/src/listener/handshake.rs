@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-use super::{HANDSHAKE_TIMEOUT, Io, NodeIdentity};
+use super::{Io, NodeIdentity};
 use crate::tls::{self, NodeTls, NodeTlsMode, Security};
 
 pub(super) const HTTP2_PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -25,7 +25,7 @@ pub(super) enum Protocol {
 
 type Started = StartHandshake<BufReader<sockets::Connection>>;
 
-/// Returns the protocol and its stream, or `None` if the connection must be closed.
+/// Returns the protocol and its stream, or `None` if the connection must be closed. The caller sets the deadline.
 ///
 /// `remoting` is `None` if the port does not serve that protocol.
 pub(super) async fn handshake(
@@ -55,15 +55,13 @@ pub(super) async fn handshake(
         }
         return replay(first, stream).await;
     }
-    let deadline = tokio::time::Instant::now() + HANDSHAKE_TIMEOUT;
-    let started =
-        tokio::time::timeout_at(deadline, read_client_hello(stream, READ_BUFFER_BYTES)).await.ok()??;
+    let started = read_client_hello(stream, READ_BUFFER_BYTES).await?;
     if nodes.is_node_name(started.client_hello().server_name()) {
-        let stream = tokio::time::timeout_at(deadline, nodes.accept(started, peer)).await.ok()??;
+        let stream = nodes.accept(started, peer).await?;
         return Some((Protocol::Http2(Some(NodeIdentity)), expect_preface(&[], stream).await?));
     }
     let config = http2.config().or_else(|| remoting?.config())?;
-    let accepted = tokio::time::timeout_at(deadline, started.into_stream(config)).await.ok()?;
+    let accepted = started.into_stream(config).await;
     let mut stream = accepted.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed")).ok()?;
     let first = stream.read_u8().await.ok()?;
     if first == REMOTING { remoting? } else { http2 }.config()?;
@@ -123,7 +121,7 @@ async fn replay(first: u8, stream: impl Io + 'static) -> Option<(Protocol, Box<d
 /// Checks the HTTP/2 preface, of which `consumed` has been read, and returns a stream that starts again with it.
 async fn expect_preface(consumed: &[u8], mut stream: impl Io + 'static) -> Option<Box<dyn Io>> {
     let mut input = consumed.chain(&mut stream);
-    let valid = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preface(&mut input)).await.ok()?;
+    let valid = read_preface(&mut input).await;
     valid.then(|| prepend(HTTP2_PREFACE, stream))
 }
 

@@ -4,4 +4,5 @@
 mod files;
 mod monitoring;
 mod peers;
+mod slow_clients;
 mod support;

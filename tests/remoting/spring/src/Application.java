@@ -14,7 +14,6 @@ import org.apache.rocketmq.client.impl.MQClientAPIImpl;
 import org.apache.rocketmq.client.impl.MQClientManager;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.common.TopicConfig;
-import org.apache.rocketmq.remoting.exception.RemotingException;
 import org.apache.rocketmq.remoting.protocol.route.BrokerData;
 import org.apache.rocketmq.spring.support.RocketMQUtil;
 import org.springframework.boot.Banner;
@@ -27,7 +26,6 @@ import org.springframework.context.ConfigurableApplicationContext;
 public class Application {
     static final String ACCESS_KEY = System.getenv().getOrDefault("REMOTING_ACCESS_KEY", "");
     private static final int QUEUES_PER_GROUP = 2;
-    private static final int CONNECT_ATTEMPTS = 3;
     private static final long TIMEOUT_MS = 10_000;
     private static final ObjectMapper JSON = new ObjectMapper();
     private static final List<String> QUICK = List.of("sync", "async", "orderly", "tag", "transaction", "lite_pull", "denied");
@@ -122,19 +120,6 @@ public class Application {
         return ok;
     }
 
-    /** Retries, because on a loaded machine the JVM's first TLS handshake can outlast the server's deadline of 5 s. */
-    private static Map<String, BrokerData> brokerGroups(MQClientAPIImpl api) throws Exception {
-        for (int attempt = 1; ; attempt++) {
-            try {
-                return api.getBrokerClusterInfo(Case.PATIENCE_MS).getBrokerAddrTable();
-            } catch (RemotingException e) {
-                if (attempt == CONNECT_ATTEMPTS) throw e;
-                System.err.println("retrying the first request: " + e);
-                Thread.sleep(1000);
-            }
-        }
-    }
-
     /** Creates the topics in every broker group before the listeners look for them. */
     static void createTopics(String nameServers, String prefix, List<String> topics) throws Exception {
         DefaultMQProducer producer = RocketMQUtil.createDefaultMQProducer(
@@ -142,7 +127,7 @@ public class Application {
         producer.setNamesrvAddr(nameServers);
         producer.start();
         MQClientAPIImpl api = MQClientManager.getInstance().getOrCreateMQClientInstance(producer).getMQClientAPIImpl();
-        Map<String, BrokerData> groups = brokerGroups(api);
+        Map<String, BrokerData> groups = api.getBrokerClusterInfo(Case.PATIENCE_MS).getBrokerAddrTable();
         for (String topic : topics) {
             for (BrokerData group : groups.values()) {
                 api.createTopic(group.getBrokerAddrs().get(0L), "TBW102", new TopicConfig(topic, QUEUES_PER_GROUP, QUEUES_PER_GROUP), TIMEOUT_MS);
