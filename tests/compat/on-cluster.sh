@@ -6,13 +6,17 @@
 #   authority                  a certificate of an authority of the test's own for all nodes: authority.pem, node.pem, node.key
 #   run_client NAME ENDPOINT WHAT FILE    runs a client's program beside everything else; WHAT: cells or failover. With TLS
 #                              what uses it by itself (Java, Go, which check no certificate), or all with TLS=1
+#   release_senders FILE       lets the failover programs end, once each has had sends acknowledged after this call
 #   wait_for_clients           until all of them have ended, whatever their outcome
 # COMPAT_LAYOUT is `names` (default: three broker groups, nodes known by host name) or `ip` (one group, IP addresses).
 # COMPAT_SECURE=1: a secure cluster. Each client is a user that may use only its own topics and groups, and all but Rust use TLS.
 # The clients print stack traces of their own about every call that meets a dead node; they are shown when something fails.
+# shellcheck source=tests/timing/timers.sh
+. "$here/../timing/timers.sh"
 cluster=$here/../../deploy/cluster.sh
 work=$(mktemp -d)
 dir=$work/cluster
+export COMPAT_HOLD=$work/hold
 running=()
 forwarders=()
 layout=${COMPAT_LAYOUT:-names}
@@ -31,6 +35,7 @@ unset MQADMIN_ACCESS_KEY MQADMIN_SECRET_KEY MQADMIN_TLS MQADMIN_TLS_CA COMPAT_AC
 
 finish() {
   local status=$?
+  rm -f "$COMPAT_HOLD"
   [ ${#forwarders[@]} -eq 0 ] || kill "${forwarders[@]}" 2>/dev/null || true
   "$cluster" down --dir "$dir" >/dev/null 2>&1 || true
   if [ $status -eq 0 ]; then
@@ -46,7 +51,7 @@ install_clients() { for client in "${clients[@]}"; do "$here/run.sh" "$client" -
 
 up() {
   local endpoints pattern
-  "$cluster" up --dir "$dir" --bin "$bin" --timers "${COMPAT_TIMERS:-test}" "${layout_options[@]}" "$@" >"$work/up.log" || { cat "$work/up.log"; exit 1; }
+  "$cluster" up --dir "$dir" --bin "$bin" --timers "${timers:-test}" "${layout_options[@]}" "$@" >"$work/up.log" || { cat "$work/up.log"; exit 1; }
   endpoints=$("$cluster" endpoints --dir "$dir")
   IFS=, read -ra nodes <<<"$(sed -n 's/^CLIENTS=//p' <<<"$endpoints")"
   names=$(sed -n 's/^NAMES=//p' <<<"$endpoints")
@@ -121,8 +126,22 @@ client_program() {
 }
 
 run_client() {
+  if [ "$3" = failover ]; then touch "$COMPAT_HOLD"; fi
   client_program "$1" "$2" "$3" >"$work/$4-$1.jsonl" 2>"$work/$4-$1.log" &
   running+=($!)
+}
+
+# acknowledged FILE CLIENT: prints the number of acknowledged sends
+acknowledged() { grep -sc confirmed "$work/$1-$2.jsonl" || true; }
+
+# has_sent FILE CLIENT COUNT
+has_sent() { [[ $(acknowledged "$1" "$2") -ge $3 ]]; }
+
+release_senders() {
+  local client
+  # More than the eight that can be in flight. A client that misses the deadline fails in the evaluation.
+  for client in "${clients[@]}"; do within 90 has_sent "$1" "$client" $(($(acknowledged "$1" "$client") + 16)) || true; done
+  rm "$COMPAT_HOLD"
 }
 
 wait_for_clients() {

@@ -5,7 +5,7 @@
 # Environment: COMPAT_CLIENTS  which clients (default: python)
 #              COMPAT_SECURE=1  on a secure cluster, each client as a user of its own
 #              COMPAT_LAYOUT=ip  one broker group on IP addresses, instead of three with host names
-#              MQ_SPEED_BOUNDS=1  sends must resume within 30 s, not just before the clients stop
+#              MQ_SPEED_BOUNDS=1  sends must resume within 30 s
 set -euo pipefail
 bin=$(cd "${1:?usage: tests/compat/outage-test.sh BINARIES [SECONDS]}" && pwd)
 seconds=${2:-8}
@@ -18,8 +18,8 @@ if [ "${OUTAGE_INSIDE:-}" != 1 ]; then
 fi
 
 readonly NETWORK=198.18.0
-# Before the outage, and as long as clients may need after it.
-readonly BEFORE=6 AFTER=32
+# Seconds of traffic before the outage, and the invisible duration after which a lost ack would show.
+readonly BEFORE=6 INVISIBLE=30
 read -ra clients <<<"${COMPAT_CLIENTS:-python}"
 host_pattern=node%.test
 # shellcheck source-path=SCRIPTDIR
@@ -42,8 +42,9 @@ in_client ip link set lo up
 in_client ip address add $NETWORK.100/24 dev client
 in_client ip link set client up
 
+timers=$(stable_timers)
 up --network $NETWORK --port-base 20000
-export COMPAT_RUN_ID=${COMPAT_RUN_ID:-$(date +%s)} COMPAT_SECONDS=$((BEFORE + seconds + AFTER)) COMPAT_RATE=20
+export COMPAT_RUN_ID=${COMPAT_RUN_ID:-$(date +%s)} COMPAT_SECONDS=$((BEFORE + INVISIBLE)) COMPAT_RATE=20
 for client in "${clients[@]}"; do run_client "$client" "${nodes[0]}" failover failover; done
 for client in "${clients[@]}"; do
   until grep -q confirmed "$work/failover-$client.jsonl"; do kill -0 "${running[@]}"; sleep 0.1; done
@@ -58,6 +59,7 @@ table inet outage {
 CUT
 sleep "$seconds"
 in_client nft delete table inet outage
+release_senders failover
 wait_for_clients
 
 python3 - "$work" "$seconds" "${clients[@]}" <<'PYTHON'

@@ -10,9 +10,8 @@
 #              COMPAT_SECURE=1  on a secure cluster, each client as a user of its own
 #              COMPAT_LAYOUT=ip  one broker group on IP addresses, instead of three with host names
 #              COMPAT_SKIP_FAILOVER=1  without parts 2 and 3
-#              COMPAT_TIMERS  the timer profile (default test); with wan, a short stall starts no election
 #              COMPAT_KILLS=N  part 2 N times, each with a leader of the time (default 1)
-#              COMPAT_SECONDS, COMPAT_RATE  how long and how many messages a second each client sends in parts 2 and 3
+#              COMPAT_SECONDS, COMPAT_RATE  at least how long and how many messages a second each client sends in parts 2 and 3
 #              MQ_SPEED_BOUNDS=1  also limits start-up times and gaps
 # The clients are installed into COMPAT_CACHE (default ~/.cache/rocketmq-compat), outside of the checkout.
 set -euo pipefail
@@ -23,6 +22,7 @@ read -ra clients <<<"${COMPAT_CLIENTS:-python node java go rust}"
 # shellcheck source-path=SCRIPTDIR
 . "$here/on-cluster.sh"
 install_clients
+if [ "${COMPAT_SKIP_FAILOVER:-}" = 1 ]; then timers=$(stable_timers); fi
 if [ "$secure" = 1 ]; then
   up --port-base auto
 else
@@ -78,12 +78,6 @@ if [ "$cells" != none ]; then
   "$cluster" start "$down" --dir "$dir" >/dev/null
 fi
 
-# confirming FILE CLIENT: waits until it is at its work.
-confirming() {
-  local began=$SECONDS
-  until grep -q confirmed "$work/$1-$2.jsonl" || [ $((SECONDS - began)) -gt 30 ]; do sleep 0.1; done
-}
-
 # senders FILE NODE...: each client through one of the nodes; returns when all of them are at it. All send equally long, so
 # the one that needs seconds to start begins.
 senders() {
@@ -93,16 +87,16 @@ senders() {
     endpoint=${*:at++ % $# + 1:1}
     [ "$client" != java ] || endpoint=${java_endpoint:-$endpoint}
     COMPAT_RUN_ID=$run_id-$file run_client "$client" "$endpoint" failover "$file"
-    [ "$client" != java ] || confirming "$file" java
+    [ "$client" != java ] || within 90 has_sent "$file" java 1
   done
-  for client in "${clients[@]}"; do confirming "$file" "$client"; done
+  for client in "${clients[@]}"; do within 90 has_sent "$file" "$client" 1; done
   sleep 2
 }
 
 # strike FILE NODE|all: kills, and notes how many messages of each client were confirmed until then.
 strike() {
   local client
-  for client in "${clients[@]}"; do grep -c confirmed "$work/$1-$client.jsonl" >"$work/$1-$client.before" || true; done
+  for client in "${clients[@]}"; do acknowledged "$1" "$client" >"$work/$1-$client.before"; done
   "$cluster" kill "$2" --dir "$dir" >/dev/null
 }
 
@@ -123,6 +117,7 @@ kill_the_leader() {
   echo "killed $leader, which led"
   sleep 2
   "$cluster" start "$leader" --dir "$dir" >/dev/null
+  release_senders "$1"
   wait_for_clients
 }
 
@@ -133,6 +128,7 @@ if [ "${COMPAT_SKIP_FAILOVER:-}" != 1 ]; then
   echo "killed all nodes"
   sleep 1
   "$cluster" start all --dir "$dir" >/dev/null
+  release_senders all-killed
   wait_for_clients
 fi
 python3 "$here/matrix.py" "$work" ${cells:+--cells "$cells"} ${MATRIX:+--write "$MATRIX"}

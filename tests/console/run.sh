@@ -4,6 +4,8 @@
 #   tests/console/run.sh --install                  only installs playwright-core into the build cache
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+# shellcheck source=tests/timing/timers.sh
+. "$here/../timing/timers.sh"
 root=$here/../..
 # shellcheck source=deploy/build-env.sh
 . "$root/deploy/build-env.sh"
@@ -31,6 +33,6 @@ finish() {
   if [ $status -eq 0 ]; then rm -rf "$work"; else echo "kept: $work"; fi
 }
 trap finish EXIT
-"$root/deploy/cluster.sh" up --dir "$work/cluster" --bin "$1" --port-base auto --timers wan --groups 3 \
+"$root/deploy/cluster.sh" up --dir "$work/cluster" --bin "$1" --port-base auto --timers "$(stable_timers)" --groups 3 \
   --set console.enabled=true --set limits.invisible_ms_min=100 >/dev/null
 CHROMIUM=$chromium NODE_PATH=$modules/node_modules timeout 600 node "$here/browser.js" "$work/cluster" "$@"

@@ -3,6 +3,8 @@
 #   skipping.sh BIN_DIR VERSION    VERSION: 4.9.8 or 5.5.0
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+# shellcheck source=tests/timing/timers.sh
+. "$here/../timing/timers.sh"
 if [ $# -ne 2 ]; then sed -n '2,3s/^# \{0,1\}//p' "$0" >&2; exit 2; fi
 SKIPPING_BIN=$(realpath "$1")
 work=$(mktemp -d -t skipping.XXXXXX)
@@ -18,7 +20,7 @@ finish() {
 trap finish EXIT
 
 # Any file system in use exceeds the disk limits. Retention runs only when a case asks for it.
-cluster up --bin "$SKIPPING_BIN" --groups 3 --hosts localhost --port-base auto --timers wan --set balance_leaders=false \
+cluster up --bin "$SKIPPING_BIN" --groups 3 --hosts localhost --port-base auto --timers "$(stable_timers)" --set balance_leaders=false \
   --set log.segment_size=1048576 --set log.frame_limit=262144 --set limits.body_bytes_max=131072 \
   --set retention.log_bytes_max=3145728 --set retention.clean_interval_ms=600000 \
   --set disk.clean_percent=1 --set disk.clean_forcibly_percent=1 >/dev/null

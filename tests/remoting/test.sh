@@ -9,6 +9,8 @@
 # Exit status: 0 every case passed, 1 a case failed or was skipped, 2 invalid usage.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+# shellcheck source=tests/timing/timers.sh
+. "$here/../timing/timers.sh"
 readonly PEERS=(java-5.5.0 java-4.9.8 spring-2.3.6 go-2.1.2 go-master tools-5.5.0 tools-4.9.8 java-4.9.4 dev)
 readonly PEER_SECONDS_MAX=1200
 readonly CLUSTER=$here/../../deploy/cluster.sh
@@ -50,7 +52,7 @@ start_cluster() {
     security=(--secure)
     if [[ " ${peers[*]} " == *" go-2.1.2 "* ]]; then security+=(--allow-plaintext); fi
   fi
-  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers wan "${security[@]}" \
+  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 3 --hosts localhost --port-base auto --timers "$(stable_timers)" "${security[@]}" \
     --set auto_create_topics=true --set remoting.vip_channel=true \
     --set limits.transaction_check_after_ms=2000 --set limits.transaction_check_interval_ms=3000 \
     --set limits.transaction_checks_max=100 >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
