@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
 use mq_broker::Broker;
 use mq_protocol::cluster::DeleteTopicRequest;
 use mq_protocol::v2;
@@ -33,17 +34,19 @@ pub async fn drain(client: &Client, group: &str) -> Vec<String> {
     }
 }
 
-/// Starts one request per millisecond, kills the broker after 120 ms and returns the results.
-async fn run_while_killing<F: Future>(killed: Broker, requests: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let requests = requests.enumerate().map(|(number, request)| async move {
-        tokio::time::sleep(Duration::from_millis(number as u64)).await;
-        request.await
-    });
-    let kill = async {
-        tokio::time::sleep(Duration::from_millis(120)).await;
-        killed.kill().await;
-    };
-    tokio::join!(futures::future::join_all(requests), kill).0
+/// Limits the work that must fit into a broker's wait for a leader or a commit.
+const IN_FLIGHT_MAX: usize = 32;
+
+/// Starts the requests in order, kills the broker after a third of the responses, and returns the results.
+async fn run_while_killing<F: Future>(
+    killed: Broker,
+    requests: impl ExactSizeIterator<Item = F>,
+) -> Vec<F::Output> {
+    let before_kill = requests.len() / 3;
+    let mut responses = futures::stream::iter(requests).buffered(IN_FLIGHT_MAX);
+    let mut results: Vec<_> = responses.by_ref().take(before_kill).collect().await;
+    results.extend(tokio::join!(killed.kill(), responses.collect::<Vec<_>>()).1);
+    results
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -212,7 +215,7 @@ async fn send_retried_after_a_lost_response_is_stored_once() {
 
 async fn send_and_receive(client: &Client, count: usize) -> Vec<v2::Message> {
     let sends = (0..count).map(|number| client.store(message("t", format!("{number}"))));
-    futures::future::join_all(sends).await;
+    futures::stream::iter(sends).buffered(IN_FLIGHT_MAX).count().await;
     let mut held = Vec::new();
     while held.len() < count {
         let (status, messages) = client.receive(receive_and_hold("g", "t", 1_000)).await;
@@ -339,7 +342,7 @@ async fn in_flight_commits_and_recalls_survive_leader_failure() {
         let delayed = crate::delay::delayed("delay", crate::delay::now_ms() + 3_600_000);
         (half, crate::delay::store(client, delayed).await)
     });
-    let prepared = futures::future::join_all(prepared).await;
+    let prepared: Vec<_> = futures::stream::iter(prepared).buffered(IN_FLIGHT_MAX).collect().await;
     assert!(prepared.iter().all(|(half, delayed)| !half.is_empty() && !delayed.is_empty()));
     let killed = brokers.remove(leader_index);
     let requests = prepared.iter().map(|(half, delayed)| async move {

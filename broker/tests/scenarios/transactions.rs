@@ -374,6 +374,11 @@ async fn sender_is_checked_first_and_the_other_producers_in_rotation() {
     let (_sender, mut sender_checks) = producer(at_follower).await;
     let (_other, mut other_checks) = producer(at_other).await;
     let sender = Client::for_node(at_follower);
+    // The leader waits a second for the sender, so only a slow machine can let another producer's check overtake.
+    let is_in_turn = |prepared: Instant, senders: Instant, others: Instant| {
+        senders < others || !speed_bounds() && others >= prepared + Duration::from_secs(1)
+    };
+    let prepared = Instant::now();
     let mut open = BTreeSet::from_iter(futures::future::join_all((0..98).map(|_| prepare(&sender))).await);
     let mut first_checks = BTreeMap::new();
     while !open.is_empty() {
@@ -383,11 +388,12 @@ async fn sender_is_checked_first_and_the_other_producers_in_rotation() {
         first_checks.entry(id).or_insert(at);
     }
     while let Ok((at, id)) = silent_checks.try_recv() {
-        assert!(first_checks[&id] < at, "the silent producer was asked first");
+        assert!(is_in_turn(prepared, first_checks[&id], at), "the silent producer was asked first");
     }
     assert_eq!(visible_count(at_leader).await, 98);
 
     // If the sender stays silent, each of the others is asked too, but later.
+    let prepared = Instant::now();
     let id = prepare(&sender).await;
     let checked_at = async |checks: &mut mpsc::Receiver<(Instant, String)>| loop {
         let (at, checked) = next_check(checks).await;
@@ -396,7 +402,9 @@ async fn sender_is_checked_first_and_the_other_producers_in_rotation() {
         }
     };
     let first = checked_at(&mut sender_checks).await;
-    assert!(first < checked_at(&mut silent_checks).await && first < checked_at(&mut other_checks).await);
+    for checks in [&mut silent_checks, &mut other_checks] {
+        assert!(is_in_turn(prepared, first, checked_at(checks).await), "another producer was asked first");
+    }
 
     // A producer need not announce the topics to which it sends.
     let unannounced = || Client { id: "unannounced".into(), ..Client::for_node(at_other) };

@@ -8,12 +8,15 @@ use futures::StreamExt;
 use futures::future::join_all;
 use mq_client::{Client, FilterExpression, MessageStream, MessageView, PushConsumerBuilder};
 use mq_tests::TIMEOUT;
+use mq_timing::speed_bounds;
 use tokio::time::{Instant, sleep};
 
 use super::{ACCOUNTS, HALF, Ledger, Run, TOTAL, killed, number, until};
 
-/// Longer than a failover, so that renewal can bridge one.
-const INVISIBLE: Duration = Duration::from_secs(6);
+/// Renewal starts after half of it, and the other half must cover a failover. That takes up to 3 s per election with `wan` timers.
+fn invisible() -> Duration {
+    Duration::from_secs(if speed_bounds() { 6 } else { 20 })
+}
 
 fn messages(client: &Client, group: &str, topic: &str, invisible: Duration) -> MessageStream {
     let builder = client.stream_consumer(group).subscribe(topic, FilterExpression::all());
@@ -26,7 +29,7 @@ fn push(client: &Client, group: &str, topic: &str) -> PushConsumerBuilder {
         .subscribe(topic, FilterExpression::all())
         .timeout(TIMEOUT)
         .shutdown_timeout(TIMEOUT)
-        .invisible_duration(INVISIBLE)
+        .invisible_duration(invisible())
 }
 
 async fn ack_until(messages: &mut MessageStream, ledger: &Ledger, count: u64) {
@@ -40,7 +43,7 @@ async fn ack_until(messages: &mut MessageStream, ledger: &Ledger, count: u64) {
 async fn dead_letters(run: &Run, group: &str, count: usize) -> BTreeSet<u64> {
     let (client, topic) = (run.client().0, format!("%DLQ%{group}"));
     // The topic exists only from the first dead letter on.
-    let letters = messages(&client, "undertaker", &topic, INVISIBLE).filter_map(async |letter| {
+    let letters = messages(&client, "undertaker", &topic, invisible()).filter_map(async |letter| {
         let letter = letter.ok()?;
         let number = number(&letter);
         letter.ack().await.ok().map(|()| number)
@@ -50,7 +53,7 @@ async fn dead_letters(run: &Run, group: &str, count: usize) -> BTreeSet<u64> {
 
 pub async fn stream(run: &Run) {
     let (client, ledger) = run.client();
-    let mut messages = messages(&client, "stream", "events", INVISIBLE);
+    let mut messages = messages(&client, "stream", "events", invisible());
     ack_until(&mut messages, &ledger, HALF / 3).await;
     let held = messages.next().await.expect("endless").expect("a message");
     run.kill().await;
@@ -74,7 +77,7 @@ pub async fn closing_releases_messages(run: &Run) {
     first.close().await;
     stuck.shutdown().await.expect_err("the handlers never finish");
     assert_eq!(stuck_ledger.entries().received.len(), 2, "the concurrency limit");
-    ack_until(&mut messages(&client, "closing", "events", INVISIBLE), &ledger, TOTAL).await;
+    ack_until(&mut messages(&client, "closing", "events", invisible()), &ledger, TOTAL).await;
     ledger.assert_all_acked_except(&[]);
     assert!(
         stuck_ledger
@@ -98,7 +101,7 @@ pub async fn concurrent_push(run: &Run) {
         failed_at.lock().expect("poisoned").extend((number == POISON[0]).then(Instant::now));
         async move {
             if number == SLOW {
-                tokio::join!(killed(signal), sleep(INVISIBLE + Duration::from_secs(1)));
+                tokio::join!(killed(signal), sleep(invisible() + Duration::from_secs(1)));
             }
             if POISON.contains(&number) { Err("poison") } else { Ok(()) }
         }
