@@ -57,18 +57,21 @@ def extract_baseline(cache: Path) -> Path:
     return source
 
 
-def rustdoc_json(source: Path, crate: str, cache: Path) -> Path:
-    """Generates a crate's rustdoc JSON, which the next call for that crate overwrites."""
+def rustdoc_json(source: Path, crates: list[str], cache: Path) -> dict[str, Path]:
+    """Generates the rustdoc JSON of each crate, which the next call overwrites."""
     # Only rustdoc gets RUSTC_BOOTSTRAP: build scripts watch it, and would invalidate the shared dependencies.
     wrapper = cache / "rustdoc"
     wrapper.write_text('#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc "$@"\n')
     wrapper.chmod(0o755)
-    output = cache / "doc" / f"{crate.replace('-', '_')}.json"
-    output.unlink(missing_ok=True)
+    outputs = {crate: cache / "doc" / f"{crate.replace('-', '_')}.json" for crate in crates}
+    for output in outputs.values():
+        output.unlink(missing_ok=True)
     # Dependencies are shared, but not doc/, where the HTML of `cargo doc` would make cargo skip rustdoc.
-    env = ("env", f"RUSTDOC={wrapper}", f"CARGO_BUILD_BUILD_DIR={cache.parent}", f"CARGO_TARGET_DIR={cache}")
-    run(*env, "cargo", "rustdoc", "--locked", "--lib", "--all-features", "-p", crate, "--", *JSON_FLAGS.split(), cwd=source)
-    return output
+    env = (f"RUSTDOC={wrapper}", f"RUSTDOCFLAGS={JSON_FLAGS}", f"CARGO_BUILD_BUILD_DIR={cache.parent}", f"CARGO_TARGET_DIR={cache}")
+    # One call for all crates: each selection enables other features, and compiles the dependencies again.
+    packages = (f"--package={crate}" for crate in crates)
+    run("env", *env, "cargo", "doc", "--locked", "--lib", "--no-deps", "--all-features", *packages, cwd=source)
+    return outputs
 
 
 def lint_failures(report: str) -> Iterator[str]:
@@ -80,24 +83,31 @@ def lint_failures(report: str) -> Iterator[str]:
                 yield f"{lint[1]}: " + re.sub(r",? (previously )?(in|at) (file )?(/.*?|\S+):\d+", "", item.strip())
 
 
-def api_changes(crate: str) -> set[str]:
-    """Returns the breaking changes of a crate."""
+def breaking_changes(baseline: Path, current: Path) -> set[str]:
+    """Returns the breaking changes between two files of rustdoc JSON."""
+    inputs = (f"--baseline-rustdoc={baseline}", f"--current-rustdoc={current}")
+    # A minor release may add and deprecate items, but not break them.
+    command = ("cargo", "semver-checks", "--color=never", "--release-type=minor", *inputs)
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    changes = set(lint_failures(result.stdout))
+    if result.returncode != (LINT_FAILURE if changes else 0):
+        sys.exit(f"{result.stdout}{result.stderr}error: cargo-semver-checks exited with {result.returncode} on {current}")
+    return changes
+
+
+def api_changes(crates: list[str]) -> Iterator[tuple[str, set[str]]]:
+    """Yields each crate with its breaking changes."""
     cache = Path(os.environ["CARGO_TARGET_DIR"]).resolve() / "compatibility"
     cache.mkdir(parents=True, exist_ok=True)
     generator = hashlib.sha256((run("rustdoc", "--version") + JSON_FLAGS).encode()).hexdigest()[:12]
-    baseline = cache / f"{crate}-{BASELINE}-{generator}.json"
+    baselines = {crate: cache / f"{crate}-{BASELINE}-{generator}.json" for crate in crates}
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not baseline.exists():
-            rustdoc_json(extract_baseline(cache), crate, cache).rename(baseline)
-        inputs = (f"--baseline-rustdoc={baseline}", f"--current-rustdoc={rustdoc_json(ROOT, crate, cache)}")
-        # A minor release may add and deprecate items, but not break them.
-        command = ("cargo", "semver-checks", "--color=never", "--release-type=minor", *inputs)
-        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    changes = set(lint_failures(result.stdout))
-    if result.returncode != (LINT_FAILURE if changes else 0):
-        sys.exit(f"{result.stdout}{result.stderr}error: cargo-semver-checks exited with {result.returncode} on {crate}")
-    return changes
+        if not all(baseline.exists() for baseline in baselines.values()):
+            for crate, output in rustdoc_json(extract_baseline(cache), crates, cache).items():
+                output.rename(baselines[crate])
+        for crate, output in rustdoc_json(ROOT, crates, cache).items():
+            yield crate, breaking_changes(baselines[crate], output)
 
 
 def annotations(entry: str, label: str) -> list[str]:
@@ -181,9 +191,11 @@ def main() -> int:
         if unknown := set(args.crates) - set(crates):
             parser.error(f"no crate {', '.join(sorted(unknown))} in {BASELINE_VERSION}; available: {' '.join(crates)}")
         print(run("cargo", "semver-checks", "--version"), end="")
+        results = api_changes(args.crates or crates)
+    else:
+        results = ((page, reference_changes(page)) for page in PAGES)
     failed = False
-    for scope in (args.crates or crates) if args.check == "api" else PAGES:
-        changes = api_changes(scope) if args.check == "api" else reference_changes(scope)
+    for scope, changes in results:
         errors = sorted(changes - exceptions[scope])
         errors += [f"stale entry in {EXCEPTIONS}: {entry}" for entry in sorted(exceptions[scope] - changes)]
         for error in errors:
