@@ -6,7 +6,8 @@
 #   authority                  a certificate of an authority of the test's own for all nodes: authority.pem, node.pem, node.key
 #   run_client NAME ENDPOINT WHAT FILE    runs a client's program beside everything else; WHAT: cells or failover. With TLS
 #                              what uses it by itself (Java, Go, which check no certificate), or all with TLS=1
-#   release_senders FILE       lets the failover programs end, once each has had sends acknowledged after this call
+#   hold_senders               keeps the failover programs sending beyond COMPAT_SECONDS
+#   release_senders FILE       lets them end, once each has had sends acknowledged after this call
 #   wait_for_clients           until all of them have ended, whatever their outcome
 # COMPAT_LAYOUT is `names` (default: three broker groups, nodes known by host name) or `ip` (one group, IP addresses).
 # COMPAT_SECURE=1: a secure cluster. Each client is a user that may use only its own topics and groups, and all but Rust use TLS.
@@ -126,7 +127,6 @@ client_program() {
 }
 
 run_client() {
-  if [ "$3" = failover ]; then touch "$COMPAT_HOLD"; fi
   client_program "$1" "$2" "$3" >"$work/$4-$1.jsonl" 2>"$work/$4-$1.log" &
   running+=($!)
 }
@@ -137,10 +137,12 @@ acknowledged() { grep -sc confirmed "$work/$1-$2.jsonl" || true; }
 # has_sent FILE CLIENT COUNT
 has_sent() { [[ $(acknowledged "$1" "$2") -ge $3 ]]; }
 
+hold_senders() { touch "$COMPAT_HOLD"; }
+
 release_senders() {
   local client
-  # More than the eight that can be in flight. A client that misses the deadline fails in the evaluation.
-  for client in "${clients[@]}"; do within 90 has_sent "$1" "$client" $(($(acknowledged "$1" "$client") + 16)) || true; done
+  # More than the eight that can be in flight.
+  for client in "${clients[@]}"; do within 90 has_sent "$1" "$client" $(($(acknowledged "$1" "$client") + 16)); done
   rm "$COMPAT_HOLD"
 }
 

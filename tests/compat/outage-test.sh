@@ -18,8 +18,8 @@ if [ "${OUTAGE_INSIDE:-}" != 1 ]; then
 fi
 
 readonly NETWORK=198.18.0
-# Seconds of traffic before the outage, and the invisible duration after which a lost ack would show.
-readonly BEFORE=6 INVISIBLE=30
+# Seconds of traffic before the outage, and at least after it: a lost ack shows after 30 s.
+readonly BEFORE=6 AFTER=32
 read -ra clients <<<"${COMPAT_CLIENTS:-python}"
 host_pattern=node%.test
 # shellcheck source-path=SCRIPTDIR
@@ -44,7 +44,8 @@ in_client ip link set client up
 
 timers=$(stable_timers)
 up --network $NETWORK --port-base 20000
-export COMPAT_RUN_ID=${COMPAT_RUN_ID:-$(date +%s)} COMPAT_SECONDS=$((BEFORE + INVISIBLE)) COMPAT_RATE=20
+export COMPAT_RUN_ID=${COMPAT_RUN_ID:-$(date +%s)} COMPAT_SECONDS=$((BEFORE + seconds + AFTER)) COMPAT_RATE=20
+hold_senders
 for client in "${clients[@]}"; do run_client "$client" "${nodes[0]}" failover failover; done
 for client in "${clients[@]}"; do
   until grep -q confirmed "$work/failover-$client.jsonl"; do kill -0 "${running[@]}"; sleep 0.1; done

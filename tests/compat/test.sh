@@ -83,6 +83,7 @@ fi
 senders() {
   local file=$1 at=0 client endpoint
   shift
+  hold_senders
   for client in $(printf '%s\n' "${clients[@]}" | sort -u | grep -x java) $(printf '%s\n' "${clients[@]}" | grep -vx java); do
     endpoint=${*:at++ % $# + 1:1}
     [ "$client" != java ] || endpoint=${java_endpoint:-$endpoint}
