@@ -37,7 +37,7 @@ pub async fn drain(client: &Client, group: &str) -> Vec<String> {
 /// Limits the work that must fit into a broker's wait for a leader or a commit.
 const IN_FLIGHT_MAX: usize = 32;
 
-/// Starts the requests in order, kills the broker after a third of the responses, and returns the results.
+/// Starts the requests in order and returns the results. After a third of them, kills the leader as soon as it appends more.
 async fn run_while_killing<F: Future>(
     killed: Broker,
     requests: impl ExactSizeIterator<Item = F>,
@@ -45,7 +45,16 @@ async fn run_while_killing<F: Future>(
     let before_kill = requests.len() / 3;
     let mut responses = futures::stream::iter(requests).buffered(IN_FLIGHT_MAX);
     let mut results: Vec<_> = responses.by_ref().take(before_kill).collect().await;
-    results.extend(tokio::join!(killed.kill(), responses.collect::<Vec<_>>()).1);
+    let log_end = |broker: &Broker| broker.groups().only().expect("one group").raft.status().log_end;
+    let (before, started) = (log_end(&killed), Instant::now());
+    let kill = async {
+        while log_end(&killed) == before {
+            assert!(started.elapsed() < DEADLINE, "the leader appended nothing");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        killed.kill().await;
+    };
+    results.extend(tokio::join!(kill, responses.collect::<Vec<_>>()).1);
     results
 }
 

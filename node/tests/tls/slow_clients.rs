@@ -68,7 +68,7 @@ async fn a_client_may_stall_at_every_step_before_its_first_request() {
         let mut handshake = TlsConnector::from(Arc::clone(&server.client)).connect(name, socket);
         tokio::select! {
             biased;
-            _ = &mut handshake => panic!("the first poll only sends the ClientHello"),
+            result = &mut handshake => panic!("the handshake ended at the ClientHello: {:?}", result.err()),
             () = std::future::ready(()) => server.stall(11).await,
         }
         let mut stream = handshake.await.expect("a handshake");
