@@ -3,6 +3,7 @@
 SHELL := bash
 # Sourced by each recipe, because it depends on the tools that setup installs.
 WITH_ENV := . deploy/build-env.sh &&
+export RUSTC_WRAPPER ?= $(CURDIR)/deploy/rustc-wrapper
 
 FILE ?= Cargo.lock
 PREFIX ?= /usr/local

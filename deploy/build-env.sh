@@ -12,7 +12,6 @@ RAFTMQ_SEMVER_CHECKS=$RAFTMQ_CACHE/cargo-semver-checks-0.51.0
 export RAFTMQ_LINTERS=$RAFTMQ_CACHE/linters
 export RAFTMQ_CONTAINER_TOOLS=$RAFTMQ_CACHE/container-tools
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$RAFTMQ_CACHE/target}
-export RUSTC_WRAPPER=${RUSTC_WRAPPER-$(realpath "$(dirname "${BASH_SOURCE[0]}")")/rustc-wrapper}
 [[ :$PATH: == *":$RAFTMQ_NEXTEST/bin:"* ]] || export PATH=$RAFTMQ_NEXTEST/bin:$RAFTMQ_DENY/bin:$RAFTMQ_SEMVER_CHECKS/bin:$PATH
 
 # Accepts the same values as the build script of librocksdb-sys.
