@@ -24,6 +24,8 @@ pub(crate) enum Command {
     Demo(Demo),
     /// Run a workload under faults and check its history
     Test(Test),
+    /// Run a test whose layout, workloads, faults, protocol and settings are all drawn from the seed (needs root)
+    Swarm(Swarm),
     /// Measure the longest gap between acknowledged sends when the leader is killed, paused or stopped
     Gaps(Gaps),
     /// Check that this machine supports the sandbox and each kind of fault
@@ -232,9 +234,9 @@ pub(crate) struct Soak {
     /// Duration of each run's main phase
     #[arg(long, default_value = "2m", value_parser = soak_time_limit)]
     pub(crate) time_limit: Duration,
-    /// Sends per second in each run
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub(crate) rate: u32,
+    /// Sends per second of each workload [default: drawn for each run]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) rate: Option<u32>,
     /// Mean interval between faults
     #[arg(long, default_value = "2500ms", value_parser = positive_duration)]
     pub(crate) interval: Duration,
@@ -275,9 +277,27 @@ pub(crate) struct Test {
     pub(crate) at: ClusterArgs,
     #[command(flatten)]
     pub(crate) layout: LayoutArgs,
-    /// Workload to run
-    #[arg(long, value_enum)]
-    pub(crate) workload: run::Workload,
+    /// Workloads to run together on one cluster
+    #[arg(long, value_enum, value_delimiter = ',', required = true)]
+    pub(crate) workload: Vec<run::Workload>,
+    /// Protocol of the producers
+    #[arg(long, value_enum, default_value = "grpc")]
+    pub(crate) protocol: run::Protocol,
+    /// Operator actions, which take turns with the faults
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub(crate) actions: Vec<run::Action>,
+    /// Directory of the binaries for the action upgrade
+    #[arg(long, value_name = "DIR")]
+    pub(crate) upgrade_to: Option<PathBuf>,
+    /// A setting of the brokers, with sizes and times as plain numbers; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = setting)]
+    pub(crate) set: Vec<String>,
+    /// Messages per second of the stream workload [default: --rate]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) stream_rate: Option<u32>,
+    /// Write the requests of the contract and stream workloads to requests.jsonl
+    #[arg(long)]
+    pub(crate) trace_requests: bool,
     /// Faults: kill, pause, kill-all, member; with --sandbox also cut, delay, clock, power, torn, full, stall, sync-error, file, combined; empty for none
     #[arg(long, value_delimiter = ',', default_value = "kill,pause")]
     pub(crate) nemesis: Vec<String>,
@@ -296,7 +316,7 @@ pub(crate) struct Test {
     /// Mean interval between faults
     #[arg(long, default_value = "2500ms", value_parser = positive_duration)]
     pub(crate) interval: Duration,
-    /// Invisible duration for the workloads that receive: queue, fifo, dlq and retain [default: 4s]; below 10s, also lowers the brokers' minimum
+    /// Invisible duration for the workloads that receive: queue, fifo, dlq, retain and stream [default: 4s]; below 10s, also lowers the brokers' minimum
     #[arg(long, value_parser = positive_duration)]
     pub(crate) invisible: Option<Duration>,
     /// Directory for the history, results and cluster; must not contain an earlier run
@@ -305,6 +325,29 @@ pub(crate) struct Test {
     /// Keep the cluster directory even if the run is valid
     #[arg(long)]
     pub(crate) keep_data: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct Swarm {
+    /// Seed of all choices [default: random]
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Options of `test` that the seed does not choose, such as --bin, --time-limit and --out
+    #[arg(last = true)]
+    options: Vec<String>,
+}
+
+/// The workloads read some settings, so they must be in the form that needs no conversion.
+fn setting(text: &str) -> Result<String, &'static str> {
+    match text.split_once('=') {
+        None => Err("expected KEY=VALUE"),
+        Some((_, value))
+            if value.starts_with(|c: char| c.is_ascii_digit()) && value.ends_with(char::is_alphabetic) =>
+        {
+            Err("expected a number without a unit")
+        }
+        Some(_) => Ok(text.to_owned()),
+    }
 }
 
 fn port_base(text: &str) -> Result<String, &'static str> {
@@ -337,8 +380,16 @@ fn soak_time_limit(text: &str) -> Result<Duration, String> {
 }
 
 impl Cli {
+    /// Parses the command line. `swarm` becomes the `test` that its seed chooses.
+    pub(crate) fn read() -> Result<Self, clap::Error> {
+        let cli = Self::try_parse()?;
+        let Command::Swarm(Swarm { seed, options }) = cli.command else { return cli.validate() };
+        let drawn = soak::Swarm::default().arguments(seed.unwrap_or_else(|| mq_runtime::random::u64() >> 32));
+        Self::try_parse_from(["mqjepsen".to_owned()].into_iter().chain(drawn).chain(options))?.validate()
+    }
+
     /// Rejects combinations in which an option would have no effect.
-    pub(crate) fn validate(self) -> Result<Self, clap::Error> {
+    fn validate(self) -> Result<Self, clap::Error> {
         if let Command::Script(Script { at, .. })
         | Command::PowerCuts(PowerCuts { at, .. })
         | Command::Test(Test { at, sandbox: true, .. }) = &self.command

@@ -6,24 +6,23 @@
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context;
+use clap::ValueEnum;
 use clap::error::ErrorKind;
-use clap::{Parser, ValueEnum};
-use mq_jepsen::nemesis::schedule::Class;
 use mq_jepsen::script::power_cuts;
 use mq_jepsen::sys::sandbox;
-use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, snapshots, soak, verdict};
+use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, soak, verdict};
 use tokio::signal::unix::SignalKind;
 
 mod cli;
 mod commands;
+mod test_settings;
 
-use cli::{Cli, ClusterArgs, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Soak, Test};
+use cli::{Cli, ClusterArgs, Command, Demo, Fault, Gaps, Mutants, PowerCuts, Script, Soak};
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse().and_then(Cli::validate) {
+    let cli = match Cli::read() {
         Ok(cli) => cli,
         Err(error) => {
             let is_help = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
@@ -74,7 +73,10 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             Ok(verdict::exit_code(report.verdict))
         }
         Command::Report { file, out } => mq_jepsen::report::write_stored(&file, out.as_deref()),
-        Command::Test(test) => run_with(test_settings(test), run::test),
+        Command::Test(test) => {
+            run_with(test.settings(), async |(settings, extras)| run::test_with(settings, extras).await)
+        }
+        Command::Swarm(_) => unreachable!("parsed as a test"),
         Command::Doctor => block_on(doctor::run()),
         Command::Script(script) => run_with(script_settings(script), script::run),
         Command::Mutants(mutants) => run_with(mutants_settings(mutants), mutants::run),
@@ -111,85 +113,6 @@ fn run_with<S>(
             Ok(ExitCode::from(verdict::USAGE_ERROR))
         }
     }
-}
-fn test_settings(test: Test) -> Result<run::Settings, String> {
-    let classes = test.nemesis.iter().filter(|name| !name.is_empty());
-    let faults: Vec<Class> = classes.map(|name| name.parse()).collect::<Result<_, _>>()?;
-    if let Some(class) = faults.iter().find(|class| class.needs_sandbox() && !test.sandbox) {
-        return Err(format!("fault {} requires --sandbox", class.name()));
-    }
-    let workload = test.workload.name;
-    let seed = test.seed.unwrap_or_else(mq_runtime::random::u64);
-    let out =
-        test.out.unwrap_or_else(|| format!("jepsen-store/{workload}-{seed}-{}", std::process::id()).into());
-    if out.join("history.jsonl").exists() {
-        return Err(format!("{} already contains a run", out.display()));
-    }
-    let out = std::path::absolute(&out).map_err(|error| format!("{}: {error}", out.display()))?;
-    let receives = test.workload.receives;
-    if test.invisible.is_some() && !receives {
-        return Err(format!("--invisible does not apply to the {workload} workload"));
-    }
-    let invisible = test.invisible.unwrap_or(Duration::from_secs(4));
-    let lowest = invisible.as_millis().min(10_000);
-    let mut settings = vec![format!("limits.invisible_ms_min={lowest}")];
-    let mut dir = out.join("cluster");
-    if test.sandbox {
-        settings.extend(sandbox_settings());
-        dir = PathBuf::from(sandbox::RUN).join("cluster");
-    }
-    settings.extend(test.workload.settings.iter().map(ToString::to_string));
-    let snapshots = forces_snapshots(&test.workload, &faults, test.time_limit) && test.sandbox;
-    settings.extend(snapshots::settings().into_iter().filter(|_| snapshots));
-    let mut cluster = test.layout.apply(test.at.options(dir, settings));
-    cluster.sandbox = test.sandbox;
-    cluster.clocks = faults.contains(&Class::Clock);
-    cluster
-        .settings
-        .extend(test.workload.clock_settings.iter().filter(|_| cluster.clocks).map(ToString::to_string));
-    // Avoid port conflicts with other clusters on this machine.
-    cluster.port_base.get_or_insert_with(|| "auto".into());
-    cluster.timers.get_or_insert_with(|| "test".into());
-    let short = |time| humantime::format_duration(time).to_string().replace(' ', "");
-    let mut command = format!(
-        "mqjepsen test --workload {workload} --nemesis{}{} --time-limit {} --rate {} --interval {} --seed {seed}",
-        if faults.is_empty() { "=" } else { " " },
-        test.nemesis.join(","),
-        short(test.time_limit),
-        test.rate,
-        short(test.interval),
-    );
-    if test.sandbox {
-        command.push_str(" --sandbox");
-    }
-    command.push_str(&test.layout.command_options());
-    command.push_str(&test.at.timers_option());
-    if receives {
-        command.push_str(&format!(" --invisible {}", short(invisible)));
-    }
-    Ok(run::Settings {
-        workload: test.workload,
-        cluster,
-        out,
-        faults,
-        time_limit: test.time_limit,
-        rate: test.rate,
-        seed,
-        interval: test.interval,
-        invisible,
-        command,
-        keep_data: test.keep_data,
-        snapshots,
-    })
-}
-
-/// Returns whether a run wipes members, and can let segments expire without losing its own messages to retention.
-fn forces_snapshots(workload: &run::Workload, faults: &[Class], time_limit: Duration) -> bool {
-    // A full disk deletes expired segments at any hour.
-    faults.contains(&Class::Member)
-        && !faults.contains(&Class::Full)
-        && !workload.settings.iter().any(|setting| setting.starts_with("retention."))
-        && time_limit <= snapshots::TIME_LIMIT_MAX
 }
 
 /// Returns broker settings for a sandbox: segments small enough that a run fills several.
@@ -266,7 +189,7 @@ fn soak_settings(arguments: Soak) -> anyhow::Result<soak::Settings> {
         goal: hours.map(|time| soak::Goal { time, leader_changes, power_cuts }),
         jobs: jobs.into(),
         time_limit,
-        rate,
+        rate: rate.unwrap_or(0),
         interval,
         seed: seed.unwrap_or_else(|| u64::from(mq_runtime::random::u64() as u32)),
         out: std::path::absolute(out)?,

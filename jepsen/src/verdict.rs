@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use crate::checker::{Report, Verdict};
-use crate::history::History;
+use crate::history::{History, Recorder};
 use crate::setup::write_new;
 
 /// No anomaly was found, and coverage was sufficient.
@@ -28,6 +28,32 @@ pub fn exit_code(verdict: Verdict) -> ExitCode {
     })
 }
 
+/// Returns the exit code of a run in which the harness may have failed too. A violation takes precedence.
+pub(crate) fn conclude(verdict: Verdict, harness: anyhow::Result<()>) -> anyhow::Result<ExitCode> {
+    match harness {
+        Err(error) if verdict == Verdict::Invalid => eprintln!("warning: {error:#}"),
+        result => result?,
+    }
+    Ok(exit_code(verdict))
+}
+
+/// Ends a history, checks it and writes its reports to `out`. Whatever fails in between, it returns what was found.
+pub(crate) fn judge(recorder: &Recorder, is_complete: bool, out: &Path) -> (Verdict, anyhow::Result<()>) {
+    let (history, written) = recorder.close(if is_complete { "complete" } else { "failed" });
+    match crate::checker::check(&history) {
+        Ok(report) => (report.verdict, write_report(out, &history, &report).and(written.map_err(Into::into))),
+        Err(error) => (Verdict::Unknown, Err(error.into())),
+    }
+}
+
+pub(crate) fn word(verdict: Verdict) -> &'static str {
+    match verdict {
+        Verdict::Valid => "valid",
+        Verdict::Invalid => "INVALID",
+        Verdict::Unknown => "unknown",
+    }
+}
+
 /// Formats the report. It ends with the command that reproduces the run, then the verdict.
 pub fn summary(history: &History, report: &Report) -> String {
     let mut text = String::new();
@@ -46,11 +72,7 @@ pub fn summary(history: &History, report: &Report) -> String {
         let _ = writeln!(text, "finding  … and {} more", report.anomalies.len() - 20);
     }
     let _ = writeln!(text, "repeat   {}", history.header.command);
-    let word = match report.verdict {
-        Verdict::Valid => "valid",
-        Verdict::Invalid => "INVALID",
-        Verdict::Unknown => "unknown",
-    };
+    let word = word(report.verdict);
     let (anomalies, missing) = (report.anomalies.len(), report.missing.len());
     let _ = write!(
         text,
@@ -74,3 +96,26 @@ pub fn write_report(out: &Path, history: &History, report: &Report) -> anyhow::R
 
 #[doc(hidden)]
 pub use self::USAGE_ERROR as WRONG_USE;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::record::{Payload, Phase, Role, SCHEMA};
+
+    #[test]
+    fn a_violation_wins_over_a_failure_of_the_harness() {
+        for (phase, expected) in [("broken lost: m1", Some(ExitCode::from(INVALID))), ("end", None)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let header = serde_json::json!({
+                "schema": SCHEMA, "run": "", "seed": 0, "workload": "queue", "faults": [], "topology": "", "groups": [],
+                "planned_sends": 0, "build": "", "command": "",
+            });
+            let header = serde_json::from_value(header).expect("a header");
+            let recorder = Recorder::create(&dir.path().join("history.jsonl"), header).expect("a recorder");
+            recorder.record_event(Role::Harness, Payload::Phase(Phase { name: phase.into() }));
+            let (verdict, written) = judge(&recorder, true, &dir.path().join("missing"));
+            assert!(written.is_err());
+            assert_eq!(conclude(verdict, written).ok(), expected);
+        }
+    }
+}

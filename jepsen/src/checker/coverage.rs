@@ -33,6 +33,7 @@ pub fn missing(history: &History, operations: &[Operation], checker: &Checker) -
     let in_final = &operations[operations.partition_point(|op| op.start < last)..];
     missing.extend(missing_successes(in_final, checker, "final", OK_IN_FINAL));
     missing.extend(missing_faults(history));
+    missing.extend(super::script::phases_with(&history.records, "unmet: ").map(|(text, _)| text.to_owned()));
     missing.extend(missing_digests(history));
     if history.footer.as_ref().is_none_or(|footer| footer.end != "complete") {
         missing.push("the run did not finish".into());
@@ -46,7 +47,8 @@ pub(super) fn missing_load(history: &History, operations: &[Operation], checker:
     let in_main = &operations[..operations.partition_point(|op| op.start < heal)];
     let mut missing = missing_successes(in_main, checker, "main", OK_IN_MAIN);
     let sends = in_main.iter().filter(|op| (checker.is_send)(&op.values)).count();
-    missing.extend(missing_sends(sends, history.header.planned_sends));
+    missing
+        .extend(missing_sends(sends, history.header.planned_sends).filter(|_| !checker.functions.is_empty()));
     missing
 }
 

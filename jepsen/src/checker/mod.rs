@@ -22,6 +22,7 @@ mod retain;
 mod scanned;
 pub mod script;
 mod topic;
+pub(crate) mod usage;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -126,7 +127,15 @@ impl Checker {
 
     /// Rejects unknown workloads, so that an unchecked history is never reported valid.
     pub fn named(workload: &str) -> Result<&'static Self, HistoryError> {
-        const OTHERS: &[Checker] = &[meta::CHECKER, dedup::CHECKER, topic::CHECKER, retain::CHECKER];
+        const OTHERS: &[Checker] = &[
+            meta::CHECKER,
+            dedup::CHECKER,
+            topic::CHECKER,
+            retain::CHECKER,
+            // These check responses as they arrive, and record only what they find.
+            Checker::new("contract", &[], |_, _| Findings::default()),
+            Checker::new("stream", &[], |_, _| Findings::default()),
+        ];
         let mut all =
             [received::CHECKERS, scanned::CHECKERS, consumers::CHECKERS, OTHERS].into_iter().flatten();
         all.find(|checker| checker.workload == workload).ok_or_else(|| HistoryError::Line {
@@ -141,9 +150,11 @@ pub fn check(history: &History) -> Result<Report, HistoryError> {
     let checker = Checker::named(&history.header.workload)?;
     let operations = history.operations()?;
     let counts = counts(&operations);
-    let findings = (checker.check)(history, &operations);
+    let mut findings = (checker.check)(history, &operations);
+    usage::check(&history.records, &mut findings);
     let mut notes = availability::notes(&history.records, &operations, checker.functions);
     notes.extend(findings.notes);
+    notes.extend(script::phases_with(&history.records, "note: ").map(|(note, _)| note.to_owned()));
     let mut missing = (checker.coverage)(history, &operations, checker);
     missing.extend(findings.shortfalls);
     missing.extend(findings.missing);

@@ -57,6 +57,8 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
                 terms.retain(|(_, node), _| *node != fault.node);
                 ahead.retain(|(_, node), _| *node != fault.node);
             }
+            // A restored or recovered group reuses terms.
+            Payload::Fault(fault) if fault.step == "rewind" => (leaders, terms, ahead) = Default::default(),
             Payload::Fault(fault) if fault.step == "crash" => {
                 let text = format!("{} exited unexpectedly: {}", fault.node, fault.detail);
                 anomalies.push(Anomaly::new("crash", text, [record.i]));

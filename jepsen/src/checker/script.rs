@@ -20,7 +20,7 @@ use super::Anomaly;
 use crate::history::History;
 use crate::history::record::{Payload, Record};
 
-const NAMES: [&str; 12] = [
+const NAMES: &[&str] = &[
     "elected",
     "served-cut-off",
     "hang",
@@ -33,6 +33,27 @@ const NAMES: [&str; 12] = [
     "leader",
     "untyped",
     "membership",
+    "action",
+    // The workloads that check responses as they arrive.
+    "attempt",
+    "corrupt",
+    "dlq-early",
+    "duplicate-offset",
+    "early",
+    "filter",
+    "lease-overlap",
+    "lost",
+    "not-rejected",
+    "order",
+    "over-limit",
+    "position-lost",
+    "resurrected",
+    "skipped-count",
+    "stuck",
+    "unchecked",
+    "unexpected-delivery",
+    "unexpected-response",
+    "wrong-result",
 ];
 
 fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
@@ -42,12 +63,20 @@ fn phases(records: &[Record]) -> impl Iterator<Item = (&str, u64)> {
     })
 }
 
+/// Returns the rest of each phase that starts with `prefix`, and the index of its record.
+pub(crate) fn phases_with<'a>(
+    records: &'a [Record],
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a str, u64)> {
+    phases(records).filter_map(move |(phase, at)| Some((phase.strip_prefix(prefix)?, at)))
+}
+
 /// Returns failed assertions, recorded as `broken NAME: TEXT` phases, and phantoms.
 pub fn check(records: &[Record]) -> Vec<Anomaly> {
-    let broken = phases(records).filter_map(|(phase, at)| Some((phase.strip_prefix("broken ")?, at)));
+    let broken = phases_with(records, "broken ");
     let anomalies = broken.map(|(text, at)| {
         let (name, text) = text.split_once(": ").unwrap_or((text, ""));
-        let known = NAMES.into_iter().find(|known| *known == name).unwrap_or("broken");
+        let known = NAMES.iter().copied().find(|known| *known == name).unwrap_or("broken");
         Anomaly::new(known, text, [at])
     });
     anomalies.chain(phantoms(records)).collect()

@@ -6,18 +6,25 @@ pub mod machines;
 pub mod observer;
 pub mod process;
 mod security;
+pub(crate) mod states;
+pub(crate) mod timeline;
+mod usage;
 pub mod wall_clock;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use parking_lot::Mutex;
 use rand_chacha::ChaCha8Rng;
 use tokio::process::Command;
 
 use crate::rpc::Connectors;
+use crate::rpc::wire::Wire;
 use crate::speed;
 use crate::sys::switch::{self, NETWORK};
 use audit::Audit;
@@ -97,8 +104,14 @@ pub struct Cluster {
     audit: Audit,
     machines: Option<Machines>,
     /// Directory of the binaries.
-    bin: PathBuf,
+    pub(crate) bin: Mutex<PathBuf>,
     stopped: bool,
+    /// Set by a run with workloads.
+    pub(crate) wire: Option<Arc<Wire>>,
+    pub(crate) timeline: timeline::Timeline,
+    /// Whether the run retires the last broker group.
+    pub(crate) retires: bool,
+    starts_from_checkpoints: AtomicUsize,
 }
 
 /// The nodes that `deploy/cluster.sh` creates. A pair lacks the last.
@@ -150,7 +163,7 @@ impl Cluster {
         let text = cluster.script(&["endpoints".to_owned()]).await?;
         cluster.clients = nodes('b', value(&text, "CLIENTS")?);
         cluster.brokers = nodes('b', value(&text, "BROKERS")?);
-        cluster.bin = value(&text, "BIN")?.into();
+        *cluster.bin.get_mut() = value(&text, "BIN")?.into();
         cluster.names = nodes('n', value(&text, "NAMES")?);
         cluster.witness = cluster.names.last().filter(|_| options.pair).cloned();
         if options.secure {
@@ -175,8 +188,12 @@ impl Cluster {
             admin_environment: AdminEnvironment::default(),
             audit: Audit::default(),
             machines: None,
-            bin: PathBuf::new(),
+            bin: Mutex::default(),
             stopped: false,
+            wire: None,
+            timeline: timeline::Timeline::default(),
+            retires: false,
+            starts_from_checkpoints: AtomicUsize::new(0),
         }
     }
 
@@ -226,6 +243,11 @@ impl Cluster {
             return self.voters();
         }
         self.names.iter().map(|(node, _)| node.as_str()).collect()
+    }
+
+    /// Returns the number of broker groups, from the first, that stay in service.
+    pub(crate) fn lasting_groups(&self) -> usize {
+        self.broker_groups.len() - usize::from(self.retires)
     }
 
     /// Returns whether `node` hosts the witnesses.
@@ -339,9 +361,33 @@ impl Cluster {
         crate::sys::tool("cp", &["--archive", "--sparse=always", &from, &to]).map(drop)
     }
 
+    /// Stops the nodes, whose files would otherwise change meanwhile, and copies the cluster directory.
+    pub(crate) async fn preserve(&self, target: &Path) -> anyhow::Result<()> {
+        let paused = self.pause(&Vec::from_iter(self.nodes())).await;
+        self.copy_to(target).and(paused).with_context(|| format!("cannot keep {}", target.display()))
+    }
+
     /// Starts a stopped node without waiting for it to be ready.
     pub async fn start(&self, node: &str) -> anyhow::Result<()> {
-        self.script(&["start".into(), node.into(), "--wait".into(), "0".into()]).await.map(drop)
+        self.start_with(node, &[]).await
+    }
+
+    /// Like [`Self::start`], with further options of the deploy script.
+    pub(crate) async fn start_with(&self, node: &str, options: &[&str]) -> anyhow::Result<()> {
+        self.count_start(node);
+        self.script(&Vec::from_iter(
+            ["start", node, "--wait", "0"].iter().chain(options).map(ToString::to_string),
+        ))
+        .await
+        .map(drop)
+    }
+
+    /// Runs a subcommand of a stopped node's server, with its settings.
+    pub(crate) async fn run_offline(&self, node: &str, arguments: &[&str]) -> anyhow::Result<()> {
+        let server = if node.starts_with('n') { "mqnamesrv" } else { "mqbroker" };
+        let mut command = Command::new(self.bin.lock().join(server));
+        command.args(arguments).arg("-c").arg(self.dir.join(node).join("config.toml"));
+        output(command).await.with_context(|| format!("{server} {}", arguments.join(" "))).map(drop)
     }
 
     /// Starts a new broker on its own machine, without adding it to the group. Returns its addresses.
@@ -378,16 +424,10 @@ impl Cluster {
     /// Runs `mqadmin` and returns its stdout. Errors include its stderr.
     pub async fn mqadmin(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let names: Vec<&str> = self.names.iter().map(|(_, address)| address.as_str()).collect();
-        let mut command = Command::new(self.bin.join("mqadmin"));
+        let mut command = Command::new(self.bin.lock().join("mqadmin"));
         command.envs(&self.admin_environment.0);
-        command.arg("--namesrv").arg(names.join(",")).args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-        let output = tokio::time::timeout(ADMIN_TIMEOUT, command.output())
-            .await
-            .with_context(|| format!("mqadmin {arguments:?} timed out after {ADMIN_TIMEOUT:?}"))?
-            .context("cannot run mqadmin")?;
-        let error = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "mqadmin {}: {}", arguments.join(" "), error.trim_end());
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        command.arg("--namesrv").arg(names.join(",")).args(arguments);
+        output(command).await.with_context(|| format!("mqadmin {}", arguments.join(" ")))
     }
 
     /// Stops an earlier cluster and deletes its directory.
@@ -419,6 +459,15 @@ impl Drop for Cluster {
             }
         }
     }
+}
+
+/// Returns the stdout of an operator's command. Errors include its stderr.
+async fn output(mut command: Command) -> anyhow::Result<String> {
+    let output =
+        tokio::time::timeout(ADMIN_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    let output = output.with_context(|| format!("timed out after {ADMIN_TIMEOUT:?}"))??;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim_end());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 fn value<'a>(text: &'a str, name: &str) -> anyhow::Result<&'a str> {

@@ -136,6 +136,8 @@ fn check_footer(footer: Option<&Footer>, records: usize, sha256: &str) -> Result
 pub struct Recorder {
     inner: Arc<Mutex<Inner>>,
     clock: Arc<SystemClock>,
+    /// The recorders that get its events too.
+    others: Vec<Recorder>,
 }
 
 #[derive(Debug)]
@@ -166,7 +168,16 @@ impl Recorder {
             records: Vec::new(),
             failed: None,
         };
-        Ok(Self { inner: Arc::new(Mutex::new(inner)), clock: Arc::new(SystemClock::new()) })
+        Ok(Self {
+            inner: Arc::new(Mutex::new(inner)),
+            clock: Arc::new(SystemClock::new()),
+            others: Vec::new(),
+        })
+    }
+
+    /// Returns a recorder that also writes its events to `others`.
+    pub(crate) fn shared_with(&self, others: Vec<Self>) -> Self {
+        Self { others, ..self.clone() }
     }
 
     /// Adds a record and returns its index. A write error is kept and reported by [`Recorder::finish`].
@@ -195,6 +206,7 @@ impl Recorder {
 
     /// Records an `info` event from the nemesis, monitor or harness.
     pub fn record_event(&self, role: record::Role, op: record::Payload) {
+        self.others.iter().for_each(|other| other.record_event(role, op.clone()));
         self.record(Process::Role(role), Kind::Info, op, Vec::new(), None);
     }
 
@@ -212,6 +224,12 @@ impl Recorder {
 
     /// Writes the footer and returns the whole history.
     pub fn finish(&self, end: &str) -> Result<History, HistoryError> {
+        let (history, written) = self.close(end);
+        written.map(|()| history)
+    }
+
+    /// Like [`Self::finish`], but returns the history even if its file is incomplete.
+    pub(crate) fn close(&self, end: &str) -> (History, Result<(), HistoryError>) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         let footer = Footer {
             records: inner.records.len() as u64,
@@ -225,12 +243,9 @@ impl Recorder {
             inner.file.write_all(line.as_bytes())?;
             inner.file.flush()
         });
-        written.map_err(|source| HistoryError::Io { path: inner.path.clone(), source })?;
-        Ok(History {
-            header: inner.header.clone(),
-            records: std::mem::take(&mut inner.records),
-            footer: Some(footer),
-        })
+        let written = written.map_err(|source| HistoryError::Io { path: inner.path.clone(), source });
+        let records = std::mem::take(&mut inner.records);
+        (History { header: inner.header.clone(), records, footer: Some(footer) }, written)
     }
 }
 

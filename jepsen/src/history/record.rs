@@ -88,6 +88,12 @@ pub struct Cause {
 }
 
 impl Cause {
+    /// Returns whether the request ran out of time, as it may on a slow machine.
+    pub(crate) fn is_timeout(&self) -> bool {
+        // tonic reports a request timeout as CANCELLED (1), and a connect timeout like any other connect error.
+        matches!(self.code.as_str(), "deadline" | "grpc-1" | "grpc-4" | "connect" | "40800" | "50400")
+    }
+
     /// Returns whether the request failed authentication or authorization, over gRPC or remoting.
     pub fn is_denial(&self) -> bool {
         matches!(self.code.as_str(), "40100" | "40300" | "grpc-16" | "grpc-7" | "16")

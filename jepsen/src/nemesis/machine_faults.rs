@@ -24,22 +24,30 @@ const LEFT_MIB: u64 = 24;
 /// A write that takes longer than this counts as blocked.
 const BLOCKED: Duration = Duration::from_millis(200);
 /// The files in which a bit may flip.
-pub(super) const PARTS: [Part; 4] = [Part::OldLog, Part::NewLog, Part::Vote, Part::Queue];
+pub(super) const PARTS: [Part; 5] = [Part::State, Part::OldLog, Part::NewLog, Part::Vote, Part::Queue];
 
 impl Nemesis {
-    /// Partitions one machine from the rest, which must be unaffected.
+    /// Partitions one machine from the rest. Some partitions block only one of its links, or one direction.
     pub(super) async fn partition(
         &self,
         planned: ScheduledFault,
         node: &str,
         duration: Duration,
+        random: &mut ChaCha8Rng,
     ) -> anyhow::Result<()> {
         let (switch, site) = (self.cluster.machines()?.switch(), Machines::site(node)?);
         let leads = planned.target == Target::NameLeader
             || self.observer.broker_leaders().await.iter().any(|leader| leader.node == node);
-        let form = if leads { "leader in the minority" } else { "leader in the majority" };
-        let dropped = switch.dropped()?;
-        switch.isolate(site)?;
+        let (dropped, others) = (switch.dropped()?, [site % 3 + 1, (site + 1) % 3 + 1]);
+        let form = match random.random_range(0..8) {
+            0 | 1 => switch.partition(site, others[random.random_range(0..2)]).map(|()| "one link"),
+            2 => {
+                others.iter().try_for_each(|other| switch.partition_one_way(*other, site)).map(|()| "inbound")
+            }
+            _ => switch
+                .isolate(site)
+                .map(|()| if leads { "leader in the minority" } else { "leader in the majority" }),
+        }?;
         self.record_fault(planned, node, "start", None, form);
         tokio::time::sleep(duration).await;
         // Heartbeats alone send several packets per second, so an effective partition drops some.

@@ -1,6 +1,7 @@
 //! The nemesis: injects process, network, clock, disk and membership faults one at a time, in a seeded order.
 //! Each fault is started, probed to confirm that it took effect, and stopped.
 
+pub(crate) mod actions;
 mod clock;
 mod combined;
 mod coverage;
@@ -11,7 +12,7 @@ pub mod schedule;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,6 +25,7 @@ use crate::cluster::{Cluster, Observer, Signal};
 use crate::generator::{pause, stream};
 use crate::history::Recorder;
 use crate::history::record::{Fault, Payload, Phase, Role};
+use crate::run::Extras;
 use crate::workload::driver::Context;
 use coverage::Coverage;
 use schedule::{Class, ScheduledFault, Target};
@@ -40,6 +42,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a process to stop after SIGSTOP.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Faults between two operator actions.
+const FAULTS_PER_ACTION: u32 = 3;
 /// Extra time for a slow host to reach the required fault coverage.
 const MAX_EXTENSION: Duration = Duration::from_secs(300);
 
@@ -64,6 +68,11 @@ pub struct Nemesis {
     member_ids: Mutex<member::Ids>,
     /// Set when the cluster did not recover. Further faults could then damage a majority.
     given_up: AtomicBool,
+    extras: Extras,
+    /// The topics of the workloads.
+    topics: Vec<String>,
+    /// The number of operator actions so far, which take turns.
+    acted: AtomicUsize,
 }
 
 /// A resolved target.
@@ -77,8 +86,13 @@ struct Aim {
 impl Nemesis {
     /// Creates the nemesis of a run whose main phase is about to begin.
     pub fn new(context: &Context) -> Self {
+        Self::with_extras(context, &Extras::default())
+    }
+
+    pub(crate) fn with_extras(context: &Context, extras: &Extras) -> Self {
         let Context { settings, cluster, observer, recorder, .. } = context;
-        let name_servers = settings.workload.targets_name_servers;
+        let workloads = || [&settings.workload].into_iter().chain(&extras.workloads);
+        let name_servers = workloads().any(|workload| workload.targets_name_servers);
         let deposes = settings.faults.iter().any(|class| class.targets().contains(&Target::NameLeader));
         Self {
             cluster: Arc::clone(cluster),
@@ -93,6 +107,9 @@ impl Nemesis {
             turns: Mutex::default(),
             member_ids: Mutex::default(),
             given_up: AtomicBool::new(false),
+            extras: extras.clone(),
+            topics: workloads().map(|workload| workload.topic()).collect(),
+            acted: AtomicUsize::new(0),
         }
     }
 
@@ -100,14 +117,20 @@ impl Nemesis {
     /// insufficient. An error is a harness failure, such as a node that does not restart.
     pub async fn run(&self, stop: &AtomicBool, until: Instant) -> anyhow::Result<()> {
         let mut random = stream(self.seed, "nemesis");
-        let mut plan = Vec::new();
-        while !stop.load(Ordering::Relaxed) {
+        let (mut plan, mut since_action) = (Vec::new(), 1);
+        while !stop.load(Ordering::Relaxed) && !self.is_idle() {
             self.observe_leaders().await;
             let wait = self.interval / 4 + pause(&mut random, self.interval * 3 / 4).min(2 * self.interval);
             let duration = Duration::from_millis(random.random_range(1_500..3_500));
-            let end =
-                if self.coverage.lock().is_sufficient(&self.classes) { until } else { until + MAX_EXTENSION };
+            let (actions, acted) = (&self.extras.actions, self.acted.load(Ordering::Relaxed));
+            let owes_action = actions.iter().any(|action| acted < action.required() * actions.len());
+            let is_covered = self.coverage.lock().is_sufficient(&self.classes);
+            let end = if is_covered && !owes_action { until } else { until + MAX_EXTENSION };
             if Instant::now() + wait + duration > end {
+                if owes_action {
+                    let name = "unmet: not all operator actions were carried out".to_owned();
+                    self.recorder.record_event(Role::Harness, Payload::Phase(Phase { name }));
+                }
                 return Ok(());
             }
             tokio::time::sleep(wait).await;
@@ -115,6 +138,15 @@ impl Nemesis {
                 return Ok(());
             }
             self.observe_leaders().await;
+            let is_actions_turn = self.classes.is_empty() || since_action >= FAULTS_PER_ACTION;
+            if !actions.is_empty() && if Instant::now() < until { is_actions_turn } else { owes_action } {
+                let action = self.act(actions[acted % actions.len()], acted / actions.len(), &mut random);
+                self.cluster.timeline.during(action).await;
+                self.acted.fetch_add(1, Ordering::Relaxed);
+                since_action = 0;
+                continue;
+            }
+            since_action += 1;
             if plan.is_empty() {
                 let groups = self.cluster.broker_groups.len();
                 plan = schedule::round(&self.classes, groups, self.name_servers, &mut random);
@@ -126,12 +158,28 @@ impl Nemesis {
                 plan.iter().rposition(|planned| coverage.needs(*planned)).map(|at| plan.remove(at))
             };
             match next {
-                Some(planned) => self.inject(planned, duration, &mut random).await?,
+                Some(planned) => {
+                    self.cluster.timeline.during(self.inject(planned, duration, &mut random)).await?
+                }
                 // No remaining fault of this round adds coverage, so start a new round.
                 None => plan.clear(),
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.classes.is_empty() && self.extras.actions.is_empty()
+    }
+
+    /// Records the nodes of a sandbox that have exited with an error of their own.
+    pub(crate) fn record_exits(&self) {
+        for node in self.cluster.nodes() {
+            if let Some(Some(code @ 1..)) = self.cluster.exit_code(node) {
+                let planned = ScheduledFault { class: Class::Kill, target: Target::Random };
+                self.record_fault(planned, node, "crash", None, &format!("exit code {code}"));
+            }
+        }
     }
 
     /// Returns whether a node has crashed, which [`Self::heal`] records, or the cluster did not recover.
@@ -170,7 +218,7 @@ impl Nemesis {
             Class::Kill => self.kill(planned, node, duration).await,
             Class::Pause => self.pause(planned, node, duration).await,
             Class::KillAll => self.kill_all(planned, duration).await,
-            Class::Partition => self.partition(planned, node, duration).await,
+            Class::Partition => self.partition(planned, node, duration, random).await,
             Class::Power | Class::Torn => self.power(planned, node, duration, random).await,
             Class::Full => self.fill_disk(planned, node, duration).await,
             Class::Stall => self.stall(planned, node, duration).await,

@@ -13,6 +13,7 @@ use mq_remoting::Frame;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::Endpoint;
 
+use super::wire::Wire;
 use super::{CONNECT_TIMEOUT, REQUEST_TIMEOUT, RequestError};
 
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
@@ -33,6 +34,8 @@ pub struct Connectors {
 pub struct Connector {
     tls: Option<Tls>,
     account: Option<Arc<Account>>,
+    /// Set if the sessions of this connector vary their requests.
+    pub(crate) wire: Option<Arc<Wire>>,
 }
 
 /// A user's credentials, in the form that each protocol needs.
@@ -52,7 +55,7 @@ impl std::fmt::Debug for Account {
 impl Connector {
     /// Creates a connector whose only identity is the certificate in `tls`, if it has one.
     pub fn with_tls(tls: Tls) -> Self {
-        Self { tls: Some(tls), account: None }
+        Self { tls: Some(tls), ..Self::default() }
     }
 
     /// Returns a connector that signs its requests as a user.
@@ -63,7 +66,7 @@ impl Connector {
             remoting: SigningKey::new(secret),
             http: format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{name}:{secret}"))),
         };
-        Ok(Self { tls: self.tls.clone(), account: Some(Arc::new(account)) })
+        Ok(Self { account: Some(Arc::new(account)), ..self.clone() })
     }
 
     /// Connects to any gRPC port. A failure means that nothing was sent.

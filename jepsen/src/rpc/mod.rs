@@ -13,7 +13,9 @@ pub mod remoting;
 mod send;
 mod target;
 pub(crate) mod topics;
+pub(crate) mod wire;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_protocol::token::ReceiptHandle;
@@ -22,7 +24,6 @@ use mq_protocol::v2::{self, AckMessageEntry, AckMessageRequest, ReceiveMessageRe
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status};
 
-use crate::body;
 use crate::history::queues;
 use crate::history::record::{Cause, Delivery};
 pub use connector::{Channel, Connector, Connectors};
@@ -111,6 +112,7 @@ pub struct ReceiveResponse {
 pub struct Session {
     pub(crate) client: MessagingServiceClient<Channel>,
     client_id: AsciiMetadataValue,
+    remoting: Option<Arc<wire::producer::Producer>>,
     target: Target,
 }
 
@@ -118,13 +120,14 @@ impl Session {
     /// Connects. A failure means that nothing was sent.
     pub async fn connect(address: &str, client_id: &str, target: &Target) -> Result<Self, RequestError> {
         let channel = target.connectors.user.connect(address).await?;
+        let remoting = wire::producer::Producer::new(address, client_id, target).map(Arc::new);
         let client_id = client_id.parse().map_err(|_| RequestError::connect("client id is not ASCII"))?;
-        Ok(Self { client: MessagingServiceClient::new(channel), client_id, target: target.clone() })
+        Ok(Self { client: MessagingServiceClient::new(channel), client_id, remoting, target: target.clone() })
     }
 
     /// Returns a session for another topic on the same connection.
     pub(crate) fn with_target(&self, target: Target) -> Self {
-        Self { target, ..self.clone() }
+        Self { target, remoting: None, ..self.clone() }
     }
 
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
@@ -246,26 +249,19 @@ pub(crate) fn check(status: Option<&v2::Status>) -> Result<(), RequestError> {
 }
 
 fn parse_delivery(message: v2::Message, target: &Target) -> ReceivedMessage {
-    let system = message.system_properties.unwrap_or_default();
-    let (mid, intact) = body::parse(&message.body);
-    let handle = system.receipt_handle.unwrap_or_default();
-    let queue = ReceiptHandle::decode(&handle).ok().zip(u32::try_from(system.queue_id).ok());
-    let delivery = Delivery {
-        // The id in the properties must match the id in the body.
-        intact: intact && system.message_id == mid,
-        mid,
-        queue: queue.map_or(queues::FOREIGN, |(handle, id)| target.queue_in(&handle.broker_group, id)),
-        offset: system.queue_offset.and_then(|offset| u64::try_from(offset).ok()).unwrap_or(u64::MAX),
-        attempt: system.delivery_attempt.and_then(|attempt| u32::try_from(attempt).ok()).unwrap_or(0),
-    };
-    ReceivedMessage { delivery, handle, message_id: system.message_id }
+    let seen = wire::Seen::from_grpc(message);
+    let (mid, intact) = seen.verify(target.is_varied());
+    let queue = ReceiptHandle::decode(&seen.handle)
+        .map_or(queues::FOREIGN, |handle| target.queue_in(&handle.broker_group, seen.queue));
+    let delivery = Delivery { mid, queue, offset: seen.offset, attempt: seen.attempt, intact };
+    ReceivedMessage { delivery, handle: seen.handle, message_id: seen.content.mid }
 }
 
 fn resource(name: &str) -> v2::Resource {
     v2::Resource { resource_namespace: String::new(), name: name.to_owned() }
 }
 
-fn duration(value: Duration) -> prost_types::Duration {
+pub(crate) fn duration(value: Duration) -> prost_types::Duration {
     prost_types::Duration {
         seconds: i64::try_from(value.as_secs()).unwrap_or(i64::MAX),
         nanos: i32::try_from(value.subsec_nanos()).unwrap_or(0),

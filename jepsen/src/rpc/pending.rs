@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::body;
+use super::wire::Seen;
 use crate::rpc::{RequestError, Session, check, with_timeout};
 
 /// Maximum time that one poll of the stream blocks.
@@ -29,7 +29,8 @@ pub enum VisibleAt {
 pub struct CheckStream {
     commands: Streaming<v2::TelemetryCommand>,
     /// Keeps the stream open.
-    _open: (mpsc::Sender<v2::TelemetryCommand>, Session),
+    _open: mpsc::Sender<v2::TelemetryCommand>,
+    session: Session,
 }
 
 /// A transaction check from the broker.
@@ -44,6 +45,9 @@ pub struct TransactionCheck {
 impl Session {
     /// Recalls a delayed message.
     pub async fn recall(&mut self, handle: &str) -> Result<(), RequestError> {
+        if let Some(producer) = self.remoting.as_ref().filter(|_| handle.contains(' ')) {
+            return producer.recall(handle).await;
+        }
         let recall_handle = handle.to_owned();
         let request = self.request(RecallMessageRequest { topic: Some(self.topic()), recall_handle });
         check(with_timeout(self.client.recall_message(request)).await?.status.as_ref())
@@ -51,6 +55,23 @@ impl Session {
 
     /// Ends a transaction.
     pub async fn end(&mut self, mid: &str, transaction_id: &str, commit: bool) -> Result<(), RequestError> {
+        let Some(producer) = self.remoting.as_ref().filter(|_| transaction_id.contains(' ')) else {
+            return self.end_over_grpc(mid, transaction_id, commit).await;
+        };
+        // Only the response to a repetition over gRPC tells whether this outcome was the first.
+        let transaction_id = producer.end(transaction_id, commit).await?;
+        self.end_over_grpc(mid, &transaction_id, commit).await.map_err(|error| match error {
+            RequestError::Fail(cause) if cause.code != "40008" => RequestError::Unknown(cause),
+            error => error,
+        })
+    }
+
+    async fn end_over_grpc(
+        &mut self,
+        mid: &str,
+        transaction_id: &str,
+        commit: bool,
+    ) -> Result<(), RequestError> {
         let resolution = match commit {
             true => v2::TransactionResolution::Commit,
             false => v2::TransactionResolution::Rollback,
@@ -79,13 +100,18 @@ impl Session {
         let command = v2::TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
         open.send(command).await.map_err(RequestError::connect)?;
         let commands = with_timeout(self.client.telemetry(request)).await?;
-        Ok(CheckStream { commands, _open: (open, self.clone()) })
+        Ok(CheckStream { commands, _open: open, session: self.clone() })
     }
 }
 
 impl CheckStream {
     /// Returns the next check, or `None` if none arrives shortly. An error ends the stream.
     pub async fn next(&mut self) -> Result<Option<TransactionCheck>, RequestError> {
+        if let Some(producer) = &self.session.remoting
+            && let Some(check) = producer.check().await?
+        {
+            return Ok(Some(check));
+        }
         let Ok(command) = tokio::time::timeout(POLL_TIMEOUT, self.commands.message()).await else {
             return Ok(None);
         };
@@ -94,7 +120,7 @@ impl CheckStream {
         let Some(Command::RecoverOrphanedTransactionCommand(check)) = command.command else {
             return Ok(None);
         };
-        let (mid, _) = body::parse(&check.message.unwrap_or_default().body);
+        let (mid, _) = Seen::from_grpc(check.message.unwrap_or_default()).verify(false);
         Ok(Some(TransactionCheck { mid, transaction_id: check.transaction_id }))
     }
 }

@@ -4,25 +4,22 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use mq_protocol::message::Record;
-use mq_protocol::message::properties::{self, name};
-use mq_protocol::message::record::total_size;
+
 use mq_remoting::routes::{MEMBER_PORTS, MemberPort, member_key};
-use mq_remoting::{Client, Frame, codec, request, response};
+use mq_remoting::{Client, Frame, request, response};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::consumers::PULL_POLL;
+use super::wire::{Dialect, Link, Seen};
 use super::{Connector, REQUEST_TIMEOUT, RequestError, Target};
-use crate::body;
 use crate::cluster::Cluster;
 use crate::history::queues;
 use crate::history::record::{Cause, Delivery};
 
 /// Time for the brokers to publish their ports.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
-/// RocketMQ's admin tools wait this long.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Pull flags: long polling, and a subscription in the request.
 const PULL_FLAGS: u32 = 2 | 4;
 
@@ -89,24 +86,19 @@ pub struct RemotingConsumer {
     pub push: bool,
     group: String,
     target: Target,
-    address: String,
-    connection: Option<Client>,
-    /// Numbers requests across connections, as the official clients do. The broker orders lock requests by it.
-    sequence: i32,
+    link: Link,
 }
 
 impl RemotingConsumer {
     /// Creates a consumer. [`Self::use_address`] must precede its first request.
     pub fn new(id: String, group: &str, target: &Target) -> Self {
-        let (group, target) = (group.to_owned(), target.clone());
-        Self { id, push: false, group, target, address: String::new(), connection: None, sequence: 0 }
+        let link = Link::new(&target.connectors, Dialect::JAVA);
+        Self { id, push: false, group: group.to_owned(), target: target.clone(), link }
     }
 
     /// Chooses the port for the following requests.
     pub fn use_address(&mut self, address: &str) {
-        if self.address != address {
-            (self.address, self.connection) = (address.to_owned(), None);
-        }
+        self.link.use_address(address);
     }
 
     /// Pulls up to `batch` messages. Returns them with the offset at which the broker says to continue.
@@ -128,16 +120,15 @@ impl RemotingConsumer {
         if !response.remark.is_empty() {
             return Err(RequestError::Fail(Cause { code: "no-leader".into(), msg: response.remark }));
         }
-        let (mut messages, mut rest) = (Vec::new(), &response.body[..]);
-        while !rest.is_empty() {
-            let size = total_size(rest).map_err(malformed)?;
-            let (first, later) = rest.split_at_checked(size).ok_or_else(|| malformed("truncated record"))?;
-            let record = Record::parse(first).map_err(malformed)?;
-            let (mid, intact) = body::parse(record.body);
-            let intact = intact && properties::find(record.properties, name::UNIQ_KEY) == Some(&mid);
-            messages.push(Delivery { mid, queue, offset: record.queue_offset, attempt: 1, intact });
-            rest = later;
-        }
+        let delivery = |seen: &Seen| {
+            let (mid, intact) = seen.verify(self.target.is_varied());
+            Delivery { mid, queue, offset: seen.offset, attempt: 1, intact }
+        };
+        let messages = Seen::from_remoting(&response.body, self.link.dialect)
+            .map_err(malformed)?
+            .iter()
+            .map(delivery)
+            .collect();
         Ok((messages, response.number("nextBeginOffset").map_err(malformed)?))
     }
 
@@ -200,52 +191,15 @@ impl RemotingConsumer {
             .with_json(&json!({ "clientID": self.id, "consumerDataSet": [consumer] }))
     }
 
-    /// Returns a response whose code is success or in `accepted`. Any error closes the connection.
     async fn call(&mut self, request: Frame, accepted: &[i32]) -> Result<Frame, RequestError> {
-        let mut client = match self.connection.take() {
-            Some(client) => client,
-            None => {
-                let mut client = connect(&self.target.connectors.user, &self.address)
-                    .await
-                    .map_err(RequestError::connect)?;
-                if self.push {
-                    let registered = self.exchange(&mut client, self.heartbeat(), &[]).await;
-                    registered.map_err(RequestError::into_definite)?;
-                }
-                client
-            }
-        };
-        let response = self.exchange(&mut client, request, accepted).await?;
-        self.connection = Some(client);
-        Ok(response)
-    }
-
-    async fn exchange(
-        &mut self,
-        client: &mut Client,
-        request: Frame,
-        accepted: &[i32],
-    ) -> Result<Frame, RequestError> {
-        self.sequence += 1;
-        let is_admin = request.code == request::INVOKE_BROKER_TO_RESET_OFFSET;
-        client.timeout = if is_admin { ADMIN_TIMEOUT } else { REQUEST_TIMEOUT };
-        let connectors = &self.target.connectors;
-        let signer = if is_admin { &connectors.admin } else { &connectors.user };
-        let request = signer.sign(Frame { opaque: self.sequence, ..request });
-        client.send_bytes(&codec::encode(&request).map_err(RequestError::connect)?).await.map_err(broken)?;
-        if request.one_way {
-            return Ok(Frame::ok());
-        }
-        match client.response(request.opaque).await.map_err(broken)? {
-            frame if frame.code == response::SUCCESS || accepted.contains(&frame.code) => Ok(frame),
-            frame => Err(classify(frame)),
-        }
+        self.link.greeting = self.push.then(|| self.heartbeat());
+        self.link.call(request, accepted).await
     }
 }
 
 /// Classifies an error response. Only a code that these requests must never get stays numeric, so that it is
 /// reported as `unexpected-response` or `denied`.
-fn classify(Frame { code, remark: msg, .. }: Frame) -> RequestError {
+pub(crate) fn classify(Frame { code, remark: msg, .. }: Frame) -> RequestError {
     let named = format!("remoting-{code}");
     match code {
         response::SYSTEM_BUSY | response::SERVICE_NOT_AVAILABLE => {
@@ -256,12 +210,7 @@ fn classify(Frame { code, remark: msg, .. }: Frame) -> RequestError {
     }
 }
 
-fn broken(error: io::Error) -> RequestError {
-    let code = if error.kind() == io::ErrorKind::TimedOut { "deadline" } else { "closed" };
-    RequestError::Unknown(Cause { code: code.into(), msg: error.to_string() })
-}
-
 /// Describes an unreadable successful response. Its numeric code makes it an `unexpected-response`.
-fn malformed(problem: impl ToString) -> RequestError {
+pub(super) fn malformed(problem: impl ToString) -> RequestError {
     RequestError::Unknown(Cause { code: response::SUCCESS.to_string(), msg: problem.to_string() })
 }

@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use futures::TryFutureExt;
 use mq_protocol::headers::{self, ProducerSequence};
-use mq_protocol::v2::{self, SendMessageRequest};
+use mq_protocol::v2::SendMessageRequest;
 use tonic::Request;
 
+use super::wire::{Draft, Timing};
 use crate::history::queues;
 use crate::history::record::Cause;
 use crate::rpc::pending::VisibleAt;
@@ -41,25 +42,17 @@ impl Outgoing {
         }
     }
 
-    fn system_properties(&self) -> v2::SystemProperties {
-        let (message_type, due_ms) = match self.visible_at {
-            Some(VisibleAt::Due(ms)) => (v2::MessageType::Delay, Some(ms)),
-            Some(VisibleAt::End) => (v2::MessageType::Transaction, None),
-            None if self.message_group.is_some() => (v2::MessageType::Fifo, None),
-            None => (v2::MessageType::Normal, None),
+    fn draft(&self, varied: bool) -> Draft {
+        let timing = match self.visible_at {
+            Some(VisibleAt::Due(ms)) => Timing::AtMs(ms),
+            Some(VisibleAt::End) => Timing::Half(None),
+            None => Timing::Now,
         };
-        v2::SystemProperties {
-            message_id: self.mid.clone(),
-            queue_id: self.native.map_or(0, |(queue, _)| queues::id(queue).cast_signed()),
-            message_type: message_type.into(),
-            message_group: self.message_group.clone(),
-            delivery_timestamp: due_ms.map(|ms| prost_types::Timestamp {
-                seconds: i64::try_from(ms / 1_000).unwrap_or(i64::MAX),
-                nanos: i32::try_from(ms % 1_000).unwrap_or(0) * 1_000_000,
-            }),
-            body_encoding: v2::Encoding::Identity.into(),
-            ..Default::default()
-        }
+        let content = match varied {
+            true => Draft::varied(&self.mid, self.body.clone()),
+            false => Draft { mid: self.mid.clone(), body: self.body.clone(), ..Draft::default() },
+        };
+        Draft { message_group: self.message_group.clone(), timing, ..content }
     }
 }
 
@@ -75,6 +68,9 @@ pub struct Receipt {
 impl Session {
     /// Sends a message once.
     pub async fn send(&mut self, message: &Outgoing) -> Result<Receipt, RequestError> {
+        if let Some((producer, queue)) = self.remoting.as_ref().zip(self.target.remoting_queue(message)) {
+            return producer.send(message.draft(true), queue).await;
+        }
         self.send_noting_reason(message, &mut None).await
     }
 
@@ -107,12 +103,8 @@ impl Session {
     }
 
     fn send_request(&self, outgoing: &Outgoing) -> Result<Request<SendMessageRequest>, RequestError> {
-        let message = v2::Message {
-            topic: Some(self.topic()),
-            system_properties: Some(outgoing.system_properties()),
-            body: outgoing.body.clone(),
-            ..Default::default()
-        };
+        let queue = outgoing.native.map_or(0, |(queue, _)| queues::id(queue));
+        let message = outgoing.draft(self.target.is_varied()).to_grpc(self.topic(), queue);
         let mut request = self.request(SendMessageRequest { messages: vec![message] });
         let metadata = request.metadata_mut();
         if let Some((_, sequence)) = outgoing.native {

@@ -1,10 +1,14 @@
 //! A topic and the broker groups that have it.
 
 use mq_protocol::placement;
+use rand::seq::IndexedRandom;
 
 use super::Connectors;
+use super::Outgoing;
 use crate::cluster::Cluster;
+use crate::generator::stream;
 use crate::history::queues;
+use crate::workload::driver::QUEUES;
 
 /// The topic that a client uses.
 #[derive(Debug, Clone)]
@@ -24,6 +28,22 @@ impl Target {
             topic: topic.to_owned(),
             broker_groups: cluster.broker_groups.clone(),
             connectors: cluster.connectors.clone(),
+        }
+    }
+
+    /// Returns whether its messages have varied attributes.
+    pub(crate) fn is_varied(&self) -> bool {
+        self.connectors.user.wire.is_some()
+    }
+
+    /// Returns the queue to which a message goes over remoting, or `None` if it uses gRPC.
+    pub(crate) fn remoting_queue(&self, message: &Outgoing) -> Option<u32> {
+        let mut random = stream(2, &message.mid);
+        self.connectors.user.wire.as_ref().filter(|wire| wire.uses_remoting(&mut random))?;
+        match (message.native, &message.message_group) {
+            (Some((queue, _)), _) => Some(queue),
+            (None, Some(message_group)) => Some(self.queue_of_message_group(message_group, QUEUES)),
+            (None, None) => self.queues(QUEUES).choose(&mut random).copied(),
         }
     }
 

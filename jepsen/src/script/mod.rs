@@ -20,7 +20,7 @@ use anyhow::Context;
 use rand::Rng;
 use tokio::task::JoinSet;
 
-use crate::checker::{self, Verdict};
+use crate::checker::Verdict;
 use crate::cluster::{Cluster, Observer, Options};
 use crate::generator::stream;
 use crate::history::Recorder;
@@ -125,22 +125,15 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     monitor.spawn(watch(Arc::clone(&observer), recorder.clone(), Arc::clone(&stop)));
     let result = runner.run(&steps).await;
     stop.store(true, Ordering::Relaxed);
-    while let Some(ended) = monitor.join_next().await {
-        ended?;
-    }
-    let result = cluster.record_denials(&recorder).and(result);
-    let history = recorder.finish(if result.is_ok() { "complete" } else { "failed" })?;
-    let report = checker::check(&history)?;
-    verdict::write_report(&settings.out, &history, &report)?;
-    if settings.keep_data || result.is_err() || report.verdict != Verdict::Valid {
-        let target = settings.out.join("cluster");
-        cluster.copy_to(&target).with_context(|| format!("cannot keep {}", target.display()))?;
+    let watched = monitor.join_next().await.transpose().map(drop).map_err(Into::into);
+    let result = result.and(watched).and(cluster.record_denials(&recorder));
+    let (verdict, written) = verdict::judge(&recorder, result.is_ok(), &settings.out);
+    let mut result = result.and(written);
+    if settings.keep_data || result.is_err() || verdict != Verdict::Valid {
+        result = result.and(cluster.preserve(&settings.out.join("cluster")).await);
     }
     println!("time     {:.1} s", began.elapsed().as_secs_f64());
-    if report.verdict != Verdict::Invalid {
-        result?;
-    }
-    Ok(verdict::exit_code(report.verdict))
+    verdict::conclude(verdict, result)
 }
 
 /// Applies the script's `pair`, `set` and `disk` steps, which override `options`.

@@ -4,26 +4,33 @@
 mod build;
 mod plan;
 mod progress;
+mod swarm;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
+use clap::ValueEnum as _;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
+use crate::checker::Verdict;
 use crate::checker::coverage::{leader_moves, time_of};
+use crate::checker::script::phases_with;
+use crate::cluster::states;
 use crate::history::History;
-use crate::history::record::Payload;
+use crate::history::record::{Payload, Record};
 use crate::ledger::{Ledger, RunRecord, SoakRecord};
 use crate::nemesis::POWER_CUT;
+use crate::run::{REACHED, Workload};
 use crate::sys::sandbox;
 use crate::verdict;
 use build::Build;
 pub use plan::Layout;
 use plan::{Cell, Run};
 use progress::Progress;
+pub use swarm::Swarm;
 
 /// Time for a run's startup, recovery and extra faults, beyond three times its time limit.
 const OVERHEAD_MAX: Duration = Duration::from_secs(20 * 60);
@@ -58,7 +65,7 @@ pub struct Settings {
     pub jobs: usize,
     /// Length of each run's main phase.
     pub time_limit: Duration,
-    /// Sends per second.
+    /// Sends per second, or 0 to draw them for each run.
     pub rate: u32,
     /// Mean pause between faults.
     pub interval: Duration,
@@ -90,8 +97,29 @@ pub async fn run(settings: Settings, stop: impl Future<Output = &str>) -> anyhow
         let _ = std::fs::remove_dir_all(run.dir(&settings));
     }
     print!("{}", progress.table());
-    result?;
-    Ok(ExitCode::from(progress.exit_code(settings.goal.unwrap_or_default())))
+    let mut exit = progress.exit_code(settings.goal.unwrap_or_default());
+    let reached = report_states(&settings, &ledger);
+    if exit == verdict::INVALID {
+        return verdict::conclude(Verdict::Invalid, result);
+    }
+    if !result.and(reached)? {
+        exit = verdict::UNKNOWN;
+    }
+    Ok(ExitCode::from(exit))
+}
+
+/// Prints in how many valid runs each rare state was reached. Returns false if a soak of all workloads and layouts has
+/// missed one.
+fn report_states(settings: &Settings, ledger: &Ledger) -> anyhow::Result<bool> {
+    let mut has_all = true;
+    for state in states::all() {
+        let runs = ledger.count(state)?;
+        println!("{:8} {state}: {runs} runs", if runs > 0 { "reached" } else { "missed" });
+        has_all &= runs > 0;
+    }
+    Ok(has_all
+        || settings.workloads.len() < Workload::all().len()
+        || settings.layouts.len() < Layout::value_variants().len())
 }
 
 struct Jobs<'a> {
@@ -108,7 +136,7 @@ impl Jobs<'_> {
             while running.len() < self.settings.jobs {
                 let busy: Vec<&Cell> = running.iter().map(|run| &run.cell).collect();
                 let Some(cell) = progress.next(goal, self.settings.time_limit, &busy) else { break };
-                let run = Run::new(cell, seed);
+                let run = Run { cell, seed };
                 seed = seed.wrapping_add(1);
                 if !run.dir(self.settings).exists() {
                     running.push(run.clone());
@@ -153,7 +181,20 @@ impl Jobs<'_> {
         let (mut seconds, mut record) = (0, SoakRecord { command, ..SoakRecord::default() });
         let valid = exit == i32::from(verdict::VALID);
         if valid {
-            (seconds, record.leader_changes, record.power_cuts) = measure(&dir.join("history.jsonl"))?;
+            let file = dir.join("history.jsonl");
+            let records = History::read(&file).with_context(|| file.display().to_string())?.records;
+            (seconds, record.leader_changes, record.power_cuts) = measure(&records)?;
+            for (state, _) in phases_with(&records, &format!("note: {REACHED}"))
+                .filter_map(|(note, _)| note.split_once(": "))
+            {
+                self.ledger.add(&RunRecord {
+                    test_case: state,
+                    seed: Some(run.seed),
+                    count: 1,
+                    seconds: 0,
+                    exit,
+                })?;
+            }
             std::fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
         } else {
             record.kept = Some(dir);
@@ -168,7 +209,7 @@ impl Jobs<'_> {
                 record.leader_changes, record.power_cuts
             ),
         };
-        println!("{:8} {cell}, {}: {detail}", progress::outcome(exit), run.nemesis());
+        println!("{:8} {cell}, seed {}: {detail}", progress::outcome(exit), run.seed);
         progress.count_attempt(&cell, valid);
         progress.add(&cell, seconds, exit, record);
         Ok(())
@@ -176,15 +217,10 @@ impl Jobs<'_> {
 }
 
 /// Returns a run's seconds under load, the leader changes of its broker groups, and its effective power cuts.
-fn measure(file: &Path) -> anyhow::Result<(u64, u64, u64)> {
-    let records = History::read(file).with_context(|| file.display().to_string())?.records;
-    let (start, end) = time_of(&records, "main").zip(time_of(&records, "heal")).context("no main phase")?;
+fn measure(records: &[Record]) -> anyhow::Result<(u64, u64, u64)> {
+    let (start, end) = time_of(records, "main").zip(time_of(records, "heal")).context("no main phase")?;
     let power_cuts = records.iter().filter(|record| {
         matches!(&record.op, Payload::Fault(fault) if fault.took_effect == Some(true) && fault.detail.starts_with(POWER_CUT))
     });
-    Ok((
-        Duration::from_nanos(end - start).as_secs(),
-        leader_moves(&records) as u64,
-        power_cuts.count() as u64,
-    ))
+    Ok((Duration::from_nanos(end - start).as_secs(), leader_moves(records) as u64, power_cuts.count() as u64))
 }

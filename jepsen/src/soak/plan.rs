@@ -3,16 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use rand::seq::SliceRandom;
-
-use super::Settings;
-use crate::generator::stream;
-use crate::nemesis::schedule::Class;
-
-/// Fault classes per run. Each must take effect twice, so more would make short runs overrun.
-const CLASSES_PER_RUN: usize = 3;
-/// Every mix has one of these, because a run whose leaders never change is not valid.
-const LEADER_CHANGING: [Class; 4] = [Class::Kill, Class::Pause, Class::Partition, Class::Power];
+use super::{Settings, Swarm};
 
 /// The shape of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -37,7 +28,7 @@ impl Layout {
         }
     }
 
-    fn options(self) -> &'static [&'static str] {
+    pub(super) fn options(self) -> &'static [&'static str] {
         match self {
             Self::OneGroup => &[],
             Self::ThreeGroups => &["--groups", "3", "--host-names"],
@@ -64,25 +55,9 @@ impl fmt::Display for Cell {
 pub(super) struct Run {
     pub(super) cell: Cell,
     pub(super) seed: u64,
-    classes: Vec<Class>,
 }
 
 impl Run {
-    /// Chooses the faults from the seed.
-    pub(super) fn new(cell: Cell, seed: u64) -> Self {
-        let mut classes: Vec<Class> = Class::all().collect();
-        classes.shuffle(&mut stream(seed, "mix"));
-        let changing = classes.iter().position(|class| LEADER_CHANGING.contains(class));
-        classes.swap(0, changing.unwrap_or(0));
-        classes.truncate(CLASSES_PER_RUN);
-        Self { cell, seed, classes }
-    }
-
-    /// Returns the value of `--nemesis`.
-    pub(super) fn nemesis(&self) -> String {
-        self.classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",")
-    }
-
     /// Returns the output directory.
     pub(super) fn dir(&self, settings: &Settings) -> PathBuf {
         settings.out.join(format!("{}-{}-{}", self.cell.workload, self.cell.layout.name(), self.seed))
@@ -92,35 +67,17 @@ impl Run {
     pub(super) fn arguments(&self, settings: &Settings) -> Vec<String> {
         let short = |time| humantime::format_duration(time).to_string().replace(' ', "");
         let options = [
-            ("--workload", self.cell.workload.clone()),
-            ("--nemesis", self.nemesis()),
             ("--time-limit", short(settings.time_limit)),
-            ("--rate", settings.rate.to_string()),
             ("--interval", short(settings.interval)),
-            ("--seed", self.seed.to_string()),
             ("--timers", settings.timers.clone()),
             ("--bin", settings.bin.display().to_string()),
         ];
-        let flags = ["test", "--sandbox"].iter().chain(self.cell.layout.options()).map(ToString::to_string);
-        flags.chain(options.into_iter().flat_map(|(name, value)| [name.to_owned(), value])).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn every_mix_changes_leaders_and_every_class_occurs() {
-        let mut seen = BTreeSet::new();
-        for seed in 0..100 {
-            let run = Run::new(Cell { workload: "log".into(), layout: Layout::Pair }, seed);
-            assert!(LEADER_CHANGING.contains(&run.classes[0]), "{run:?}");
-            assert_eq!(run.classes.iter().collect::<BTreeSet<_>>().len(), CLASSES_PER_RUN);
-            seen.extend(run.classes);
-        }
-        assert_eq!(seen, Class::all().collect());
+        let (workload, rate) =
+            (Some(self.cell.workload.clone()), Some(settings.rate).filter(|rate| *rate > 0));
+        let drawn = Swarm { workload, layout: Some(self.cell.layout), rate }.arguments(self.seed);
+        drawn
+            .into_iter()
+            .chain(options.into_iter().flat_map(|(name, value)| [name.to_owned(), value]))
+            .collect()
     }
 }

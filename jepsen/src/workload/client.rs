@@ -161,6 +161,8 @@ impl WorkloadClient {
             ..Send::new(&message.mid, None)
         };
         let process = self.begin(op(send.clone()), node);
+        // A remoting retry on another connection is a new message.
+        let retry = retry && route.target.remoting_queue(message).is_none();
         let mut result = self.attempt(route, at, message).await;
         let end = Instant::now() + RETRY_TIMEOUT;
         while retry && matches!(result, Err(RequestError::Unknown(_))) && Instant::now() < end {

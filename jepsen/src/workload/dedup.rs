@@ -30,6 +30,7 @@ const RETRY_WINDOW: Duration = Duration::from_secs(60);
 const SEQUENCE_WINDOW: u64 = 512;
 
 pub(super) const WORKLOAD: Workload = Workload {
+    varies_requests: false,
     scans: true,
     ..Workload::new(
         "dedup",

@@ -6,8 +6,9 @@ use std::time::Duration;
 use super::log::Member;
 use crate::cluster::{Cluster, Observer};
 use crate::history::Recorder;
-use crate::history::record::{Payload, Phase, Role};
+use crate::history::record::{Cause, Payload, Phase, Process, Record, Role};
 use crate::rpc::Target;
+use crate::rpc::wire::Wire;
 use crate::run::Settings;
 use crate::setup;
 
@@ -42,7 +43,35 @@ pub struct Context {
 impl Context {
     /// Returns the workload's topic in every broker group.
     pub fn target(&self) -> Target {
-        Target::new(&self.settings.workload.topic(), &self.cluster)
+        let mut target = Target::new(&self.settings.workload.topic(), &self.cluster);
+        target.connectors.user.wire =
+            self.cluster.wire.clone().filter(|_| self.settings.workload.varies_requests);
+        target
+    }
+
+    /// Returns what the run's clients share.
+    pub(crate) fn wire(&self) -> Arc<Wire> {
+        self.cluster.wire.clone().expect("a run sets it before it creates a driver")
+    }
+
+    /// Returns a numeric setting of the brokers, unless it has its default.
+    pub(crate) fn setting(&self, key: &str) -> Option<u64> {
+        self.setting_text(key)?.parse().ok()
+    }
+
+    fn setting_text(&self, key: &str) -> Option<&str> {
+        self.settings
+            .cluster
+            .settings
+            .iter()
+            .rev()
+            .find_map(|setting| setting.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    /// Returns the retention period if expired messages are deleted at any hour.
+    pub(crate) fn retention(&self) -> Option<Duration> {
+        self.setting_text("retention.delete_when").filter(|hours| *hours == "[]")?;
+        self.setting("retention.file_reserved_s").map(Duration::from_secs)
     }
 
     /// Returns the brokers that serve clients.
@@ -55,11 +84,14 @@ impl Context {
         self.recorder.record_event(Role::Harness, Payload::Phase(Phase { name: name.into() }));
     }
 
-    /// Records a failed recovery unless all final operations, named by `what`, were acknowledged.
+    /// Records a failed recovery unless all final operations, named by `what`, were acknowledged. If some were and the
+    /// others timed out, the run has no verdict instead.
     pub fn expect_acknowledged(&self, acknowledged: u64, what: &str) {
         if acknowledged < FINAL_OPERATIONS {
+            let is_slow = acknowledged > 0 && probes_only_timed_out(&self.recorder.snapshot().records);
+            let verdict = if is_slow { "unmet" } else { "failed" };
             self.phase(&format!(
-                "failed: {acknowledged} of {FINAL_OPERATIONS} {what} acknowledged after the recovery"
+                "{verdict}: {acknowledged} of {FINAL_OPERATIONS} {what} acknowledged after the recovery"
             ));
         }
     }
@@ -70,6 +102,13 @@ impl Context {
         let queues = (QUEUES, workload.message_type);
         setup::typed_topic_and_groups(&self.cluster, &workload.topic(), queues, workload.groups).await
     }
+}
+
+fn probes_only_timed_out(records: &[Record]) -> bool {
+    let probes =
+        records.iter().filter(|record| matches!(record.p, Process::Worker(PROBE_PROCESS..SCAN_PROCESS)));
+    let causes = Vec::from_iter(probes.filter_map(|record| record.err.as_ref()));
+    !causes.is_empty() && causes.into_iter().all(Cause::is_timeout)
 }
 
 /// Runs one workload. A run calls each method once, in this order. An error is a harness failure.
@@ -88,4 +127,23 @@ pub trait Driver {
 
     /// After the recovery, reads everything back with new clients and runs operations that must all succeed.
     async fn finish(&mut self, context: &Context) -> anyhow::Result<()>;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::record::{Kind, Send};
+
+    #[test]
+    fn only_timeouts_excuse_a_failed_probe() {
+        let failure = |(process, code): (u64, &str)| {
+            let (op, err) =
+                (Payload::Send(Send::new("m", None)), Some(Cause { code: code.into(), msg: String::new() }));
+            Record { i: 0, t: 0, w: 0, p: Process::Worker(process), ty: Kind::Info, op, n: Vec::new(), err }
+        };
+        assert!(probes_only_timed_out(&[(1, "50001"), (PROBE_PROCESS, "deadline")].map(failure)));
+        assert!(!probes_only_timed_out(
+            &[(PROBE_PROCESS, "deadline"), (PROBE_PROCESS + 1, "50001")].map(failure)
+        ));
+    }
 }

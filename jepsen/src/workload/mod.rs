@@ -1,8 +1,10 @@
 //! Workloads: client operations against a cluster, recorded as a history.
 
+mod actor;
 mod api_client;
 pub(crate) mod client;
 mod consumers;
+mod contract;
 mod dedup;
 pub mod driver;
 pub mod log;
@@ -13,6 +15,7 @@ mod received;
 mod retain;
 mod scanned;
 mod streak;
+mod stream;
 mod topic;
 mod workers;
 
@@ -23,8 +26,18 @@ use mq_protocol::v2::MessageType;
 
 use driver::{Context, Driver};
 
+/// A stopping broker would otherwise wait 35 s for its remoting clients to refresh their routes.
+const NO_STOP_GRACE: &str = "remoting.stop_grace_ms=0";
+
 static ALL: LazyLock<Vec<Workload>> = LazyLock::new(|| {
-    let others = [meta::WORKLOAD, dedup::WORKLOAD, topic::WORKLOAD, retain::WORKLOAD];
+    let others = [
+        meta::WORKLOAD,
+        dedup::WORKLOAD,
+        topic::WORKLOAD,
+        retain::WORKLOAD,
+        contract::WORKLOAD,
+        stream::WORKLOAD,
+    ];
     [received::WORKLOADS, scanned::WORKLOADS, consumers::WORKLOADS, &others].concat()
 });
 
@@ -49,6 +62,8 @@ pub struct Workload {
     pub scans: bool,
     /// Whether faults aim at the name servers' leader first.
     pub targets_name_servers: bool,
+    /// Whether its sends use the run's protocol, and have varied attributes.
+    pub(crate) varies_requests: bool,
     /// Creates the driver of a run.
     pub driver: fn(&Context) -> Box<dyn Driver>,
 }
@@ -66,6 +81,7 @@ impl Workload {
             receives: false,
             scans: false,
             targets_name_servers: false,
+            varies_requests: true,
             driver,
         }
     }

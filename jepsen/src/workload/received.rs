@@ -9,11 +9,9 @@ use super::queue::Variant;
 use super::{Workload, queue};
 use crate::speed;
 
-const GROUPS: &[&str] = &["jepsen-queue-g", "jepsen-queue-h"];
-
 pub(super) const WORKLOADS: &[Workload] = &[
     Workload {
-        groups: GROUPS,
+        groups: &["jepsen-queue-g", "jepsen-queue-h"],
         receives: true,
         ..Workload::new("queue", "Send, receive and ack, with two consumer groups", |context| {
             Box::new(Queue::new(context, Variant::Queue))
@@ -21,7 +19,7 @@ pub(super) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         message_type: MessageType::Fifo,
-        groups: GROUPS,
+        groups: &["jepsen-fifo-g", "jepsen-fifo-h"],
         receives: true,
         ..Workload::new("fifo", "Like queue, with message groups and ordered consumer groups", |context| {
             Box::new(Queue::new(context, Variant::Fifo))

@@ -7,8 +7,7 @@ use crate::speed;
 
 /// Returns whether a request timed out or found no leader.
 fn is_stall(cause: &Cause) -> bool {
-    // tonic reports a request timeout as CANCELLED (1), and a connect timeout like any other connect error.
-    matches!(cause.code.as_str(), "deadline" | "grpc-1" | "grpc-4" | "connect" | "40800" | "50002" | "50400")
+    cause.is_timeout() || cause.code == "50002"
 }
 
 /// A stall of the machine can cause a timeout or an election at any time. Unless speed bounds apply, such a

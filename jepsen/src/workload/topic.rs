@@ -35,11 +35,14 @@ const READ_PAUSE: Duration = Duration::from_millis(100);
 /// Attempts of each final read.
 const ATTEMPTS: u32 = 5;
 
-pub(super) const WORKLOAD: Workload = Workload::new(
-    "topic",
-    "Create, resize, delete and recreate topics; send to them and read them whole",
-    |_| Box::<Topics>::default(),
-);
+pub(super) const WORKLOAD: Workload = Workload {
+    varies_requests: false,
+    ..Workload::new(
+        "topic",
+        "Create, resize, delete and recreate topics; send to them and read them whole",
+        |_| Box::<Topics>::default(),
+    )
+};
 
 /// The topics of a run.
 #[derive(Debug, Default)]

@@ -39,9 +39,14 @@ impl<W: Worker> Workers<W> {
         running
     }
 
+    /// Lets the workers end after their current step.
+    pub(super) fn request_stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
     /// Stops the workers after their current step and returns them.
     pub(super) async fn stop(&mut self) -> anyhow::Result<Vec<W>> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.request_stop();
         let mut workers = Vec::new();
         while let Some(ended) = self.tasks.join_next().await {
             workers.push(ended?);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use mq_protocol::names::DEAD_LETTER_PREFIX;
 
-use super::{GROUPS, choose_node, record};
+use super::{choose_node, record};
 use crate::generator::ProcessNumber;
 use crate::history::consumers::{ConsumerOp, DeadLetters, PutGroup};
 use crate::history::record::Delivery;
@@ -73,7 +73,7 @@ impl Driver for DeadLetterDriver {
     async fn set_up(&mut self, context: &Context) -> anyhow::Result<()> {
         context.create_topic_and_groups().await?;
         let (until, brokers) = (Instant::now() + SETUP_TIMEOUT, &context.cluster.brokers);
-        for (&group, &max_attempts) in GROUPS.iter().zip(MAX_ATTEMPTS) {
+        for (&group, &max_attempts) in context.settings.workload.groups.iter().zip(MAX_ATTEMPTS) {
             for broker_group in &context.cluster.broker_groups {
                 for (node, address) in brokers.iter().cycle() {
                     let op = |_: Option<&()>| {
@@ -110,7 +110,7 @@ impl Driver for DeadLetterDriver {
     async fn finish(&mut self, context: &Context) -> anyhow::Result<()> {
         self.load.finish(context).await?;
         let (until, mut complete) = (Instant::now() + DRAIN_TIMEOUT, true);
-        for group in GROUPS {
+        for group in context.settings.workload.groups {
             for queue in context.target().queues(1) {
                 complete &= self.scan(context, group, queue, until).await;
             }

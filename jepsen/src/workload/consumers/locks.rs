@@ -10,7 +10,7 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
 
-use super::{GROUPS, choose_node, join, record};
+use super::{choose_node, join, record};
 use crate::generator::{Pacer, ProcessNumber};
 use crate::history::consumers::{ConsumerOp, EXPIRY_TESTED_FROM, LATE_REQUEST, LOCK_LEASE, Locks};
 use crate::history::queues;
@@ -177,11 +177,13 @@ impl Driver for LockDriver {
         for broker_group in 0..self.addresses.len() {
             for index in 0..COMPETITORS {
                 let pacer = Pacer::new(context.settings.rate, (self.addresses.len() * COMPETITORS) as u64);
-                let client = self.client(context, broker_group, index, GROUPS[0]);
+                let client = self.client(context, broker_group, index, context.settings.workload.groups[0]);
                 self.competitors.spawn(client.compete(pacer, Arc::clone(&self.stop_competitors)));
             }
-            let (client, grants) =
-                (self.client(context, broker_group, COMPETITORS, GROUPS[1]), Arc::default());
+            let (client, grants) = (
+                self.client(context, broker_group, COMPETITORS, context.settings.workload.groups[1]),
+                Arc::default(),
+            );
             self.abandoners.spawn(client.abandon(Arc::clone(&grants), Arc::clone(&self.stop_abandoners)));
             self.abandoned.push(grants);
         }

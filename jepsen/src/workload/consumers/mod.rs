@@ -12,9 +12,8 @@ use super::client::WorkloadClient;
 use crate::history::record::{Kind, Payload};
 use crate::rpc::RequestError;
 
+/// The groups of both offset workloads, which have different topics.
 const GROUPS: &[&str] = &["jepsen-g", "jepsen-h"];
-/// A stopping broker would otherwise wait 35 s for its remoting clients to refresh their routes.
-const REMOTING_SETTINGS: &[&str] = &["remoting.stop_grace_ms=0"];
 
 pub(super) const WORKLOADS: &[Workload] = &[
     Workload {
@@ -23,16 +22,17 @@ pub(super) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         groups: GROUPS,
-        settings: REMOTING_SETTINGS,
+        settings: &[super::NO_STOP_GRACE],
         ..Workload::new("remoting-offset", "Like offset, over the remoting protocol", offsets::remoting)
     },
     Workload {
-        groups: GROUPS,
-        settings: REMOTING_SETTINGS,
+        groups: &["jepsen-lock-g", "jepsen-lock-h"],
+        settings: &[super::NO_STOP_GRACE],
+        varies_requests: false,
         ..Workload::new("remoting-lock", "Compete for queue locks over the remoting protocol", locks::driver)
     },
     Workload {
-        groups: GROUPS,
+        groups: &["jepsen-dlq-g", "jepsen-dlq-h"],
         receives: true,
         ..Workload::new(
             "dlq",

@@ -19,6 +19,7 @@ const ROUTE_READERS: u64 = 3;
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) const WORKLOAD: Workload = Workload {
+    varies_requests: false,
     targets_name_servers: true,
     ..Workload::new(
         "meta",

@@ -1,0 +1,222 @@
+//! Operator actions, carried out under load as the manual describes them. One that fails is the anomaly `action`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use rand::Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand_chacha::ChaCha8Rng;
+
+use super::{Nemesis, RECOVERY_TIMEOUT};
+use crate::cluster::observer::NAME_GROUP;
+use crate::cluster::{Machines, Signal};
+use crate::history::record::{Fault, Payload, Role};
+use crate::workload::driver::QUEUES;
+
+/// Longer than two checkpoints, after which a log can be purged past the absent member.
+const OUTAGE: Duration = Duration::from_secs(12);
+/// The time whose writes a restore or forced recovery loses.
+const LOST: Duration = Duration::from_millis(1_500);
+/// Time for clients and the monitor to process the last responses of killed nodes.
+const SETTLE: Duration = Duration::from_secs(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Something that an operator does to a running cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum Action {
+    /// Restart the brokers or the name servers one by one
+    Restart,
+    /// Shut a machine down for 12 s, and kill a leader as it returns
+    Outage,
+    /// Add queues to the topic of the queue workload, or take them out of use
+    Resize,
+    /// Drain and retire the last broker group, then return it to service
+    Retire,
+    /// Take a backup, destroy the cluster and restore it
+    Restore,
+    /// Destroy two machines and force a recovery on the third
+    Recover,
+    /// Restart the nodes one by one with the binaries of --upgrade-to; the next time, raise the feature level
+    Upgrade,
+}
+
+impl Action {
+    /// Returns the name used on the command line and in the history.
+    pub fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    /// Returns whether it deletes acknowledged messages.
+    pub(crate) fn is_destructive(self) -> bool {
+        matches!(self, Self::Retire | Self::Restore | Self::Recover)
+    }
+
+    /// Returns how often a run must carry it out.
+    pub(super) fn required(self) -> usize {
+        if matches!(self, Self::Resize | Self::Upgrade) { 2 } else { 1 }
+    }
+}
+
+impl Nemesis {
+    /// Carries out an action for the `turn`-th time, counted from 0.
+    pub(super) async fn act(&self, action: Action, turn: usize, random: &mut ChaCha8Rng) {
+        self.record_action(action, "all", "start", None);
+        let done = async {
+            self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await?;
+            match action {
+                Action::Restart => {
+                    let nodes = if random.random_bool(0.7) {
+                        self.cluster.voters()
+                    } else {
+                        self.cluster.members(NAME_GROUP)
+                    };
+                    self.roll(nodes, &[], random).await
+                }
+                Action::Outage => self.outage(random).await,
+                Action::Resize => {
+                    let queues = if turn.is_multiple_of(2) { QUEUES + 2 + turn as u32 } else { QUEUES };
+                    self.insist(&[
+                        "topic",
+                        "create",
+                        "--topic",
+                        "jepsen-queue",
+                        "--queues",
+                        &queues.to_string(),
+                    ])
+                    .await
+                }
+                Action::Retire => self.retire().await,
+                Action::Restore | Action::Recover => self.rewind(action, turn, random).await,
+                Action::Upgrade => self.upgrade(turn, random).await,
+            }
+        };
+        let result = done.await;
+        self.record_action(action, "all", "probe", Some(result.is_ok()));
+        self.record_action(action, "all", "stop", None);
+        if let Err(problem) = result {
+            self.give_up("action", &format!("{}: {problem:#}", action.name()));
+        }
+    }
+
+    fn record_action(&self, action: Action, node: &str, step: &str, took_effect: Option<bool>) {
+        let (class, target, detail) = (action.name(), "operator".to_owned(), String::new());
+        let fault = Fault { class, target, node: node.into(), step: step.into(), took_effect, detail };
+        self.recorder.record_event(Role::Nemesis, Payload::Fault(fault));
+    }
+
+    /// Repeats an `mqadmin` command until it succeeds.
+    async fn insist(&self, command: &[&str]) -> anyhow::Result<()> {
+        let end = Instant::now() + COMMAND_TIMEOUT;
+        while let Err(problem) = self.cluster.mqadmin(command).await {
+            ensure!(Instant::now() < end, problem);
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
+        Ok(())
+    }
+
+    async fn roll(
+        &self,
+        mut nodes: Vec<&str>,
+        options: &[&str],
+        random: &mut ChaCha8Rng,
+    ) -> anyhow::Result<()> {
+        nodes.shuffle(random);
+        for node in nodes {
+            self.stop(&[node], Signal::TERM).await?;
+            self.cluster.start_with(node, options).await?;
+            self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    async fn stop(&self, nodes: &[&str], signal: Signal) -> anyhow::Result<()> {
+        for node in nodes {
+            ensure!(self.cluster.signal(node, signal), "{node} is not running");
+        }
+        for node in nodes {
+            self.cluster.wait_for_exit(node).await?;
+        }
+        Ok(())
+    }
+
+    async fn outage(&self, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+        let nodes = self.cluster.machine(self.cluster.voters().choose(random).context("no member")?);
+        self.stop(&nodes, Signal::TERM).await?;
+        tokio::time::sleep(OUTAGE).await;
+        self.restart(&nodes).await?;
+        tokio::time::sleep(Duration::from_millis(random.random_range(0..500))).await;
+        if let Some(leader) = self.observer.broker_leader().await {
+            self.cluster.kill(&leader.node).await?;
+            tokio::time::sleep(LOST).await;
+            self.restart(&[&leader.node]).await?;
+        }
+        self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
+    }
+
+    async fn upgrade(&self, turn: usize, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+        let bin = self.extras.upgrade_to.as_ref().context("no new binaries")?;
+        if turn > 0 {
+            return self.insist(&["feature-level", "raise"]).await;
+        }
+        self.roll(self.cluster.nodes().collect(), &["--bin", &bin.display().to_string()], random).await?;
+        self.cluster.bin.lock().clone_from(bin);
+        Ok(())
+    }
+
+    async fn retire(&self) -> anyhow::Result<()> {
+        let group = self.cluster.broker_groups.last().context("no broker group")?;
+        self.insist(&["broker-group", "drain", group, "--within", "50s"]).await?;
+        self.insist(&["broker-group", "retire", group]).await?;
+        // Consumers must notice the end of the topic, or they would carry their offsets into its successor.
+        tokio::time::sleep(2 * SETTLE).await;
+        for topic in &self.topics {
+            crate::setup::topic_and_groups(&self.cluster, topic, QUEUES, &[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Loses the latest writes, rebuilds the cluster on one machine, and adds the others again.
+    async fn rewind(&self, action: Action, turn: usize, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+        let (cluster, switch) = (&*self.cluster, self.cluster.machines()?.switch());
+        let (nodes, views) = (Vec::from_iter(cluster.nodes()), self.observer.all().await);
+        let survivors = cluster.machine(nodes.choose(random).context("no node")?);
+        let backup = cluster.dir().join(format!("backup-{turn}")).display().to_string();
+        let _held = cluster.timeline.hold_clients().await;
+        cluster.timeline.begin_loss();
+        if action == Action::Restore {
+            self.insist(&["backup", "--to", &backup]).await?;
+        } else {
+            self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await?;
+            switch.isolate(Machines::site(survivors[0])?)?;
+        }
+        tokio::time::sleep(LOST).await;
+        self.stop(&nodes, Signal::KILL).await?;
+        switch.heal_all()?;
+        tokio::time::sleep(SETTLE).await;
+        for node in nodes.iter().filter(|node| action == Action::Restore || !survivors.contains(node)) {
+            cluster.wipe(node)?;
+        }
+        let command: &[&str] = if action == Action::Restore {
+            &["restore", "--from", &backup]
+        } else {
+            &["force-recover", "--yes"]
+        };
+        for node in &survivors {
+            cluster.run_offline(node, command).await?;
+        }
+        self.record_action(action, "all", "rewind", None);
+        self.member_ids.lock().clear();
+        cluster.timeline.end_loss();
+        self.restart(&survivors).await?;
+        for node in nodes.iter().filter(|node| !survivors.contains(node)) {
+            let mut members = views.iter().flat_map(|view| &view.group.members);
+            let address = &members.find(|member| member.node == *node).context("not a member")?.raft_address;
+            cluster.start_wiped(node).await?;
+            let mut command = vec!["joinNode", "--node", node, "--raftAddr", address];
+            command.extend(node.starts_with('n').then_some("--nameServers"));
+            self.insist(&command).await?;
+        }
+        self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
+    }
+}

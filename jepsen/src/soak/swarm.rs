@@ -1,0 +1,159 @@
+//! Draws a whole run from its seed: layout, workloads, faults, operator actions, protocol, rates and settings.
+//!
+//! Each run leaves most features out, so that those it has occur often (Groce et al., "Swarm testing").
+
+use clap::ValueEnum as _;
+use rand::Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand_chacha::ChaCha8Rng;
+
+use super::Layout;
+use crate::generator::stream;
+use crate::nemesis::schedule::Class;
+use crate::run::{Action, WITH_DESTRUCTION, WITH_RETENTION, Workload};
+
+/// Fault classes per run. Each must take effect twice, so more would make short runs overrun.
+const CLASSES_PER_RUN: usize = 3;
+/// Every mix has one of these, because a run whose leaders never change is not valid.
+const LEADER_CHANGING: [Class; 4] = [Class::Kill, Class::Pause, Class::Partition, Class::Power];
+/// Each setting keeps its default in half of the runs.
+const SETTINGS: &[(&str, &[u64])] = &[
+    ("limits.body_bytes_max", &[65_536, 1 << 20]),
+    ("limits.properties_bytes_max", &[512, 20_000]),
+    ("limits.properties_count_max", &[8, 100]),
+    ("limits.receive_batch_max", &[16, 40, 1_024]),
+    ("limits.invisible_ms_max", &[3_600_000]),
+    ("limits.delay_ms_max", &[7_200_000]),
+    ("limits.unflushed_bytes_max", &[4 << 20]),
+    ("limits.follower_bytes_max", &[1 << 20]),
+    ("limits.apply_lag_max", &[16]),
+    ("limits.queue_files_max", &[16]),
+    ("limits.segment_files_max", &[16]),
+    ("log.snapshot_bytes_per_second", &[4 << 20]),
+];
+
+/// The parts of a run that are given instead of drawn.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Swarm {
+    /// The first workload.
+    pub workload: Option<String>,
+    /// The layout.
+    pub layout: Option<Layout>,
+    /// Sends per second of each workload.
+    pub rate: Option<u32>,
+}
+
+fn pick<T: Copy>(random: &mut ChaCha8Rng, choices: &[T]) -> T {
+    choices[random.random_range(0..choices.len())]
+}
+
+impl Swarm {
+    /// Returns the arguments of `mqjepsen` for the run with this seed.
+    pub fn arguments(&self, seed: u64) -> Vec<String> {
+        let random = &mut stream(seed, "swarm");
+        let layout = self.layout.unwrap_or(pick(random, Layout::value_variants()));
+        // Retention and destructive actions exclude most workloads, so they get runs of their own.
+        let names = Vec::from_iter(Workload::all().iter().map(|workload| workload.name));
+        let drawn = pick(random, &[&names[..], &["retain", "retain", "retain", "stream", "stream"]].concat());
+        let first = self.workload.as_deref().unwrap_or(drawn);
+        let actions = actions(first, layout, random);
+        let mut workloads = vec![first, "contract"];
+        if first == "retain" {
+            workloads.push(pick(random, &WITH_RETENTION));
+        } else if actions.iter().any(|action| action.is_destructive()) {
+            workloads.push("stream");
+        } else {
+            workloads.extend(names.choose_multiple(random, 2).filter(|name| **name != "retain"));
+            workloads.extend(random.random_bool(0.4).then_some("stream"));
+        }
+        let workloads = Vec::from_iter(
+            (0..workloads.len())
+                .filter(|at| !workloads[..*at].contains(&workloads[*at]))
+                .map(|at| workloads[at]),
+        );
+        let mut text = format!(
+            "test --sandbox --seed {seed} --workload {} --nemesis {} --protocol {} --rate {} {}",
+            workloads.join(","),
+            Vec::from_iter(faults(&actions, random).into_iter().map(Class::name)).join(","),
+            pick(random, &["grpc", "remoting", "mixed", "mixed"]),
+            self.rate.unwrap_or(pick(random, &[20, 30, 50])),
+            layout.options().join(" "),
+        );
+        if workloads.contains(&"stream") && self.rate.is_none() {
+            text += &format!(" --stream-rate {}", pick(random, &[50, 300, 1_000]));
+        }
+        if !actions.is_empty() {
+            text +=
+                &format!(" --actions {}", Vec::from_iter(actions.into_iter().map(Action::name)).join(","));
+        }
+        // The retain workload has its own segment size.
+        if first != "retain" {
+            let segment = pick(random, &[256 << 10, 1 << 20, 4 << 20]);
+            text += &format!(" --set log.segment_size={segment} --set log.frame_limit={}", segment / 2);
+        }
+        for (key, values) in SETTINGS {
+            if random.random() {
+                text += &format!(" --set {key}={}", pick(random, values));
+            }
+        }
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+}
+
+fn actions(first: &str, layout: Layout, random: &mut ChaCha8Rng) -> Vec<Action> {
+    match (first, layout) {
+        (_, Layout::ThreeGroups) if WITH_DESTRUCTION.contains(&first) && random.random() => {
+            vec![Action::Retire]
+        }
+        _ if WITH_DESTRUCTION.contains(&first) && layout != Layout::Pair => {
+            vec![pick(random, &[Action::Restore, Action::Recover])]
+        }
+        ("queue", _) => vec![Action::Resize],
+        ("retain", _) | (_, Layout::Pair) if random.random() => vec![Action::Outage],
+        _ => [Action::Restart, Action::Outage].get(random.random_range(0..6)).copied().into_iter().collect(),
+    }
+}
+
+fn faults(actions: &[Action], random: &mut ChaCha8Rng) -> Vec<Class> {
+    let destroys = actions.iter().any(|action| action.is_destructive());
+    let is_allowed =
+        |class: &Class| !(destroys && matches!(class, Class::File | Class::Combined | Class::Member));
+    let mut classes: Vec<Class> = Class::all().filter(is_allowed).collect();
+    classes.shuffle(random);
+    let changing = classes.iter().position(|class| LEADER_CHANGING.contains(class));
+    classes.swap(0, changing.unwrap_or(0));
+    classes.truncate(CLASSES_PER_RUN - usize::from(destroys));
+    classes
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn seeds_cover_every_choice_and_every_run_changes_leaders() {
+        let mut seen = BTreeSet::new();
+        for seed in 0..300 {
+            let arguments = Swarm::default().arguments(seed);
+            assert_eq!(arguments, Swarm::default().arguments(seed));
+            let words =
+                Vec::from_iter(arguments.iter().flat_map(|text| text.split([',', '='])).map(str::to_owned));
+            assert!(
+                LEADER_CHANGING.iter().any(|class| words.contains(&class.name().to_owned())),
+                "{words:?}"
+            );
+            seen.extend(words);
+        }
+        let names = (Class::all().map(Class::name))
+            .chain(Workload::all().iter().map(|workload| workload.name))
+            .chain(SETTINGS.iter().map(|(key, _)| *key))
+            .chain([
+                "restart", "outage", "resize", "retire", "restore", "recover", "--pair", "--secure",
+                "--groups", "remoting",
+            ]);
+        assert_eq!(Vec::from_iter(names.filter(|name| !seen.contains(*name))), [""; 0]);
+    }
+}

@@ -1,0 +1,236 @@
+//! The contract workload: short sequential cases, each of which compares a part of the manual with an exact model.
+//!
+//! Every case has topics and consumer groups of its own, so one that is abandoned after an unknown outcome cannot disturb
+//! the next. Cases wait for faults between their steps, so that their state must survive those.
+
+mod deliveries;
+mod leases;
+mod members;
+mod model;
+mod offsets;
+mod pending;
+mod producing;
+mod reading;
+mod retention;
+mod retries;
+mod topics;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use rand::Rng;
+
+use super::Workload;
+use super::actor::{Actor, Step, Stop};
+use super::driver::{Context, Driver};
+use super::workers::{Worker, Workers};
+use crate::generator::pause;
+
+/// Attempts on the healed cluster for a case that has never reached its end.
+const FINAL_ATTEMPTS: usize = 4;
+/// A case counts as this many sends for `--rate`.
+const SENDS_PER_CASE: u32 = 4;
+
+pub(super) const WORKLOAD: Workload = Workload {
+    settings: &[
+        super::NO_STOP_GRACE,
+        "limits.transaction_check_after_ms=1500",
+        "limits.transaction_check_interval_ms=1000",
+        "limits.transaction_checks_max=6",
+        "consume.renewed_invisible_ms=6000",
+        "consume.renew_step_ms=6000",
+        "consume.renew_ahead_ms=3000",
+        "consume.client_silence_ms=4000",
+    ],
+
+    ..Workload::new(
+        "contract",
+        "Compare each documented behavior of both protocols with an exact model",
+        |_| Box::new(Contract::default()),
+    )
+};
+
+/// A condition on the run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// Retention deletes nothing.
+    Kept,
+    /// Retention deletes messages within seconds.
+    Purged,
+    /// No clock steps.
+    RealTime,
+}
+
+#[derive(Clone, Copy)]
+struct Case {
+    name: &'static str,
+    needs: &'static [Need],
+    run: for<'a> fn(&'a mut Actor) -> BoxFuture<'a, Step>,
+}
+
+macro_rules! cases {
+    ($($module:ident::$name:ident [$($need:ident),*],)+) => {
+        &[$(Case { name: stringify!($name), needs: &[$(Need::$need),*], run: |actor| Box::pin($module::$name(actor)) }),+]
+    };
+}
+
+const CASES: &[Case] = cases![
+    producing::content [Kept],
+    producing::pipelining [Kept],
+    producing::deduplication [Kept],
+    producing::limits [],
+    producing::priorities [Kept],
+    reading::filters [Kept],
+    reading::large_responses [Kept],
+    reading::lookups [Kept],
+    reading::long_polls [Kept],
+    deliveries::unordered [Kept],
+    deliveries::ordered [Kept],
+    leases::expiry [Kept],
+    leases::renewal [Kept],
+    offsets::commits [Kept],
+    offsets::resets [Kept],
+    offsets::time_search [Kept],
+    offsets::queue_sharing [Kept],
+    retries::send_backs [Kept, RealTime],
+    retries::orderly_retries [Kept, RealTime],
+    members::rebalancing [],
+    members::locks [],
+    pending::delays [Kept, RealTime],
+    pending::transactions [Kept],
+    pending::transaction_checks [Kept, RealTime],
+    topics::resizing [Kept],
+    topics::permissions [Kept],
+    topics::deletion [Kept],
+    topics::subscriptions [Kept],
+    topics::name_server_settings [],
+    retention::pinned_messages [Purged, RealTime],
+    retention::skipped_messages [Purged],
+];
+
+/// Repeats one case.
+struct Lane {
+    context: Arc<Context>,
+    case: Case,
+    runs: u32,
+    passed: u32,
+    is_violated: bool,
+    /// Why the case was last abandoned.
+    abandoned: String,
+}
+
+impl Lane {
+    fn actor(&mut self) -> Actor {
+        self.runs += 1;
+        let mut actor = Actor::new(&self.context, &format!("{}-{}", self.case.name, self.runs));
+        actor.at = actor.random.random_range(0..self.context.cluster.lasting_groups());
+        actor
+    }
+
+    async fn run(&mut self, mut actor: Actor) {
+        match (self.case.run)(&mut actor).await {
+            Ok(()) => self.passed += 1,
+            Err(Stop::Abandoned(reason)) => self.abandoned = reason,
+            Err(violation) => {
+                actor.report(&violation);
+                self.is_violated = true;
+            }
+        }
+        // Some topics stay, so that the comparison of the replicas covers their state.
+        if !self.is_violated && !self.runs.is_power_of_two() {
+            let _ = actor.delete_topic().await;
+        }
+    }
+
+    async fn finish(mut self) {
+        for _ in 0..FINAL_ATTEMPTS {
+            if self.passed == 0 && !self.is_violated {
+                let actor = self.actor();
+                self.run(actor).await;
+            }
+        }
+        let Self { context, case: Case { name, .. }, runs, passed, abandoned, .. } = &self;
+        context.phase(&format!("note: case {name}: {passed} of {runs} reached their end"));
+        if *passed == 0 && !self.is_violated {
+            context.phase(&format!("unmet: case {name} was always abandoned: {abandoned}"));
+        }
+    }
+}
+
+impl Worker for Lane {
+    async fn step(&mut self) {
+        let mut actor = self.actor();
+        let mean =
+            Duration::from_secs(CASES.len() as u64) * SENDS_PER_CASE / self.context.settings.rate.max(1);
+        tokio::time::sleep(pause(&mut actor.random, mean).min(mean)).await;
+        if !self.is_violated {
+            self.run(actor).await;
+        }
+    }
+}
+
+#[derive(Default)]
+struct Contract {
+    lanes: Workers<Lane>,
+    /// One unconsumed message per broker group, which must keep a full disk from being cleaned.
+    anchors: Vec<Actor>,
+}
+
+#[tonic::async_trait(?Send)]
+impl Driver for Contract {
+    async fn set_up(&mut self, context: &Context) -> anyhow::Result<()> {
+        context.create_topic_and_groups().await?;
+        let context = Arc::new(context.clone());
+        for at in (0..context.cluster.lasting_groups()).filter(|_| context.retention().is_none()) {
+            for attempt in 1.. {
+                let mut anchor = Actor::new(&context, &format!("anchor-{at}-{attempt}"));
+                anchor.at = at;
+                match retention::drop_anchor(&mut anchor).await {
+                    Ok(()) => self.anchors.push(anchor),
+                    Err(Stop::Abandoned(_)) if attempt < FINAL_ATTEMPTS => continue,
+                    Err(Stop::Abandoned(reason)) => anyhow::bail!(reason),
+                    Err(violation) => anchor.report(&violation),
+                }
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, context: &Context) {
+        let context = Arc::new(context.clone());
+        let is_met = |need: &Need| match need {
+            Need::Kept => context.retention().is_none(),
+            Need::Purged => context.retention().is_some(),
+            Need::RealTime => !context.settings.cluster.clocks,
+        };
+        let cases = CASES.iter().filter(|case| case.needs.iter().all(is_met));
+        self.lanes = Workers::start(cases.map(|case| Lane {
+            context: Arc::clone(&context),
+            case: *case,
+            runs: 0,
+            passed: 0,
+            is_violated: false,
+            abandoned: String::new(),
+        }));
+    }
+
+    /// The running cases may need the healed cluster, so they end in [`Self::finish`].
+    async fn stop(&mut self) -> anyhow::Result<()> {
+        self.lanes.request_stop();
+        Ok(())
+    }
+
+    async fn finish(&mut self, _: &Context) -> anyhow::Result<()> {
+        join_all(self.lanes.stop().await?.into_iter().map(Lane::finish)).await;
+        for anchor in &mut self.anchors {
+            match anchor.expect_bounds(0).await {
+                Ok(()) => {}
+                Err(Stop::Abandoned(reason)) => anchor.context.phase(&format!("unmet: {reason}")),
+                Err(violation) => anchor.report(&violation),
+            }
+        }
+        Ok(())
+    }
+}
