@@ -38,7 +38,11 @@ pub(crate) fn conclude(verdict: Verdict, harness: anyhow::Result<()>) -> anyhow:
 }
 
 /// Ends a history, checks it and writes its reports to `out`. Whatever fails in between, it returns what was found.
-pub(crate) fn judge(recorder: &Recorder, is_complete: bool, out: &Path) -> (Verdict, anyhow::Result<()>) {
+pub(crate) fn check_recorded(
+    recorder: &Recorder,
+    is_complete: bool,
+    out: &Path,
+) -> (Verdict, anyhow::Result<()>) {
     let (history, written) = recorder.close(if is_complete { "complete" } else { "failed" });
     match crate::checker::check(&history) {
         Ok(report) => (report.verdict, write_report(out, &history, &report).and(written.map_err(Into::into))),
@@ -113,7 +117,7 @@ mod tests {
             let header = serde_json::from_value(header).expect("a header");
             let recorder = Recorder::create(&dir.path().join("history.jsonl"), header).expect("a recorder");
             recorder.record_event(Role::Harness, Payload::Phase(Phase { name: phase.into() }));
-            let (verdict, written) = judge(&recorder, true, &dir.path().join("missing"));
+            let (verdict, written) = check_recorded(&recorder, true, &dir.path().join("missing"));
             assert!(written.is_err());
             assert_eq!(conclude(verdict, written).ok(), expected);
         }

@@ -84,8 +84,7 @@ pub fn check(records: &[Record]) -> Vec<Anomaly> {
 
 /// Returns one anomaly per message that was read despite a `never MID` phase.
 fn phantoms(records: &[Record]) -> Vec<Anomaly> {
-    let mut never: BTreeSet<&str> =
-        phases(records).filter_map(|(phase, _)| phase.strip_prefix("never ")).collect();
+    let mut never: BTreeSet<&str> = phases_with(records, "never ").map(|(rest, _)| rest).collect();
     let mut anomalies = Vec::new();
     for record in records {
         let mids: Vec<&str> = match &record.op {
@@ -109,14 +108,13 @@ fn phantoms(records: &[Record]) -> Vec<Anomaly> {
 
 /// Returns the nodes that must be scanned, excluding those with a `gone NODE` phase.
 pub fn scanners(history: &History) -> Vec<String> {
-    let gone: BTreeSet<&str> =
-        phases(&history.records).filter_map(|(phase, _)| phase.strip_prefix("gone ")).collect();
+    let gone: BTreeSet<&str> = phases_with(&history.records, "gone ").map(|(rest, _)| rest).collect();
     history.header.scanners.iter().filter(|node| !gone.contains(node.as_str())).cloned().collect()
 }
 
 /// Describes unmet preconditions (`unmet: TEXT` phases) and an unfinished run.
 pub fn missing(history: &History) -> Vec<String> {
-    let unmet = phases(&history.records).filter_map(|(phase, _)| phase.strip_prefix("unmet: "));
+    let unmet = phases_with(&history.records, "unmet: ").map(|(rest, _)| rest);
     let mut missing: Vec<String> = unmet.map(str::to_owned).collect();
     if !phases(&history.records).any(|(phase, _)| phase == "end") {
         missing.push("the script did not finish".into());

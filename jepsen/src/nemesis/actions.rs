@@ -61,7 +61,7 @@ impl Action {
 impl Nemesis {
     /// Carries out an action for the `turn`-th time, counted from 0.
     pub(super) async fn act(&self, action: Action, turn: usize, random: &mut ChaCha8Rng) {
-        self.record_action(action, "all", "start", None);
+        self.record_action(action, "start", None);
         let done = async {
             self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await?;
             match action {
@@ -76,7 +76,7 @@ impl Nemesis {
                 Action::Outage => self.outage(random).await,
                 Action::Resize => {
                     let queues = if turn.is_multiple_of(2) { QUEUES + 2 + turn as u32 } else { QUEUES };
-                    self.insist(&[
+                    self.retry_mqadmin(&[
                         "topic",
                         "create",
                         "--topic",
@@ -92,21 +92,21 @@ impl Nemesis {
             }
         };
         let result = done.await;
-        self.record_action(action, "all", "probe", Some(result.is_ok()));
-        self.record_action(action, "all", "stop", None);
+        self.record_action(action, "probe", Some(result.is_ok()));
+        self.record_action(action, "stop", None);
         if let Err(problem) = result {
             self.give_up("action", &format!("{}: {problem:#}", action.name()));
         }
     }
 
-    fn record_action(&self, action: Action, node: &str, step: &str, took_effect: Option<bool>) {
+    fn record_action(&self, action: Action, step: &str, took_effect: Option<bool>) {
         let (class, target, detail) = (action.name(), "operator".to_owned(), String::new());
-        let fault = Fault { class, target, node: node.into(), step: step.into(), took_effect, detail };
+        let fault = Fault { class, target, node: "all".into(), step: step.into(), took_effect, detail };
         self.recorder.record_event(Role::Nemesis, Payload::Fault(fault));
     }
 
     /// Repeats an `mqadmin` command until it succeeds.
-    async fn insist(&self, command: &[&str]) -> anyhow::Result<()> {
+    async fn retry_mqadmin(&self, command: &[&str]) -> anyhow::Result<()> {
         let end = Instant::now() + COMMAND_TIMEOUT;
         while let Err(problem) = self.cluster.mqadmin(command).await {
             ensure!(Instant::now() < end, problem);
@@ -157,7 +157,7 @@ impl Nemesis {
     async fn upgrade(&self, turn: usize, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
         let bin = self.extras.upgrade_to.as_ref().context("no new binaries")?;
         if turn > 0 {
-            return self.insist(&["feature-level", "raise"]).await;
+            return self.retry_mqadmin(&["feature-level", "raise"]).await;
         }
         self.roll(self.cluster.nodes().collect(), &["--bin", &bin.display().to_string()], random).await?;
         self.cluster.bin.lock().clone_from(bin);
@@ -166,8 +166,8 @@ impl Nemesis {
 
     async fn retire(&self) -> anyhow::Result<()> {
         let group = self.cluster.broker_groups.last().context("no broker group")?;
-        self.insist(&["broker-group", "drain", group, "--within", "50s"]).await?;
-        self.insist(&["broker-group", "retire", group]).await?;
+        self.retry_mqadmin(&["broker-group", "drain", group, "--within", "50s"]).await?;
+        self.retry_mqadmin(&["broker-group", "retire", group]).await?;
         // Consumers must notice the end of the topic, or they would carry their offsets into its successor.
         tokio::time::sleep(2 * SETTLE).await;
         for topic in &self.topics {
@@ -185,7 +185,7 @@ impl Nemesis {
         let _held = cluster.timeline.hold_clients().await;
         cluster.timeline.begin_loss();
         if action == Action::Restore {
-            self.insist(&["backup", "--to", &backup]).await?;
+            self.retry_mqadmin(&["backup", "--to", &backup]).await?;
         } else {
             self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await?;
             switch.isolate(Machines::site(survivors[0])?)?;
@@ -205,7 +205,7 @@ impl Nemesis {
         for node in &survivors {
             cluster.run_offline(node, command).await?;
         }
-        self.record_action(action, "all", "rewind", None);
+        self.record_action(action, "rewind", None);
         self.member_ids.lock().clear();
         cluster.timeline.end_loss();
         self.restart(&survivors).await?;
@@ -215,7 +215,7 @@ impl Nemesis {
             cluster.start_wiped(node).await?;
             let mut command = vec!["joinNode", "--node", node, "--raftAddr", address];
             command.extend(node.starts_with('n').then_some("--nameServers"));
-            self.insist(&command).await?;
+            self.retry_mqadmin(&command).await?;
         }
         self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
     }

@@ -162,7 +162,7 @@ async fn check_and_report(
 ) -> anyhow::Result<ExitCode> {
     let (is_complete, count, mut verdicts) = (result.is_ok(), loads.len(), Vec::new());
     for load in loads {
-        let (verdict, written) = verdict::judge(&load.recorder, is_complete, &load.settings.out);
+        let (verdict, written) = verdict::check_recorded(&load.recorder, is_complete, &load.settings.out);
         result = result.and(written);
         verdicts.push(verdict);
     }

@@ -127,7 +127,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     stop.store(true, Ordering::Relaxed);
     let watched = monitor.join_next().await.transpose().map(drop).map_err(Into::into);
     let result = result.and(watched).and(cluster.record_denials(&recorder));
-    let (verdict, written) = verdict::judge(&recorder, result.is_ok(), &settings.out);
+    let (verdict, written) = verdict::check_recorded(&recorder, result.is_ok(), &settings.out);
     let mut result = result.and(written);
     if settings.keep_data || result.is_err() || verdict != Verdict::Valid {
         result = result.and(cluster.preserve(&settings.out.join("cluster")).await);

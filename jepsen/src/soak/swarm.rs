@@ -1,6 +1,6 @@
 //! Draws a whole run from its seed: layout, workloads, faults, operator actions, protocol, rates and settings.
 //!
-//! Each run leaves most features out, so that those it has occur often (Groce et al., "Swarm testing").
+//! Each run leaves most features out, so that those it has occur often (swarm testing).
 
 use clap::ValueEnum as _;
 use rand::Rng;
@@ -132,6 +132,18 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn every_mix_changes_leaders_and_every_class_occurs() {
+        let mut seen = BTreeSet::new();
+        for seed in 0..100 {
+            let classes = faults(&[], &mut stream(seed, "mix"));
+            assert!(LEADER_CHANGING.contains(&classes[0]), "{classes:?}");
+            assert_eq!(classes.iter().collect::<BTreeSet<_>>().len(), CLASSES_PER_RUN);
+            seen.extend(classes);
+        }
+        assert_eq!(seen, Class::all().collect());
+    }
 
     #[test]
     fn seeds_cover_every_choice_and_every_run_changes_leaders() {

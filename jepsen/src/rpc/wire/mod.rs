@@ -36,7 +36,7 @@ pub(crate) struct Wire {
     pub clients: Vec<String>,
     /// The remoting addresses, by the index of the broker group and then of the broker.
     pub ports: Vec<Vec<String>>,
-    /// Receives one JSON line per request, for `jepsen/check-requests`.
+    /// Receives one JSON line per request, for `jepsen/check-requests.py`.
     pub trace: Option<Mutex<File>>,
 }
 

@@ -110,7 +110,7 @@ const CASES: &[Case] = cases![
 ];
 
 /// Repeats one case.
-struct Lane {
+struct CaseRunner {
     context: Arc<Context>,
     case: Case,
     runs: u32,
@@ -120,7 +120,7 @@ struct Lane {
     abandoned: String,
 }
 
-impl Lane {
+impl CaseRunner {
     fn actor(&mut self) -> Actor {
         self.runs += 1;
         let mut actor = Actor::new(&self.context, &format!("{}-{}", self.case.name, self.runs));
@@ -158,7 +158,7 @@ impl Lane {
     }
 }
 
-impl Worker for Lane {
+impl Worker for CaseRunner {
     async fn step(&mut self) {
         let mut actor = self.actor();
         let mean =
@@ -172,7 +172,7 @@ impl Worker for Lane {
 
 #[derive(Default)]
 struct Contract {
-    lanes: Workers<Lane>,
+    runners: Workers<CaseRunner>,
     /// One unconsumed message per broker group, which must keep a full disk from being cleaned.
     anchors: Vec<Actor>,
 }
@@ -206,7 +206,7 @@ impl Driver for Contract {
             Need::RealTime => !context.settings.cluster.clocks,
         };
         let cases = CASES.iter().filter(|case| case.needs.iter().all(is_met));
-        self.lanes = Workers::start(cases.map(|case| Lane {
+        self.runners = Workers::start(cases.map(|case| CaseRunner {
             context: Arc::clone(&context),
             case: *case,
             runs: 0,
@@ -218,12 +218,12 @@ impl Driver for Contract {
 
     /// The running cases may need the healed cluster, so they end in [`Self::finish`].
     async fn stop(&mut self) -> anyhow::Result<()> {
-        self.lanes.request_stop();
+        self.runners.request_stop();
         Ok(())
     }
 
     async fn finish(&mut self, _: &Context) -> anyhow::Result<()> {
-        join_all(self.lanes.stop().await?.into_iter().map(Lane::finish)).await;
+        join_all(self.runners.stop().await?.into_iter().map(CaseRunner::finish)).await;
         for anchor in &mut self.anchors {
             match anchor.expect_bounds(0).await {
                 Ok(()) => {}
