@@ -114,6 +114,10 @@ pub struct Cluster {
     starts_from_checkpoints: AtomicUsize,
 }
 
+// Part of the released API. Each update of `bin` and `timeline` is a single step, so a panic leaves them consistent.
+impl std::panic::UnwindSafe for Cluster {}
+impl std::panic::RefUnwindSafe for Cluster {}
+
 /// The nodes that `deploy/cluster.sh` creates. A pair lacks the last.
 const NODES: [&str; 6] = ["n1", "n2", "n3", "b1", "b2", "b3"];
 /// First port in a sandbox, where all ports are free.

@@ -40,6 +40,9 @@ pub(crate) struct Wire {
     pub trace: Option<Mutex<File>>,
 }
 
+// `Connector` holds it and is unwind safe in the released API. The trace has no invariant that a panic could break.
+impl std::panic::RefUnwindSafe for Wire {}
+
 impl Wire {
     /// Chooses the protocol of a send.
     pub(crate) fn uses_remoting(&self, random: &mut impl Rng) -> bool {
