@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use mq_remoting::{Client, request, response};
 use mq_tests::{Cluster, ClusterBuilder, CommandExt, bin_dir, bin_dir_from, block_on, wait_until};
 
-use self::issued::{Broker, HALF, Tokens, commit, send, send_back};
+use self::issued::{Broker, DELAYED, HALF, Tokens, commit, send, send_back};
 use crate::array;
 use crate::backup::registered;
 use crate::recovery::{corrupt_log, discard_log, rejoin, server};
@@ -82,6 +82,21 @@ fn a_restore_keeps_the_tokens_of_the_backup_and_reuses_no_others() {
     let [table, physical] =
         ["tranStateTableOffset", "commitLogOffset"].map(|name| check.number(name).expect("a long"));
     assert!(commit(&broker, table, physical), "a check names its half message");
+}
+
+#[test]
+fn pending_messages_are_explained_after_a_restore() {
+    let cluster = start(Cluster::builder());
+    let broker = Broker::new(&cluster, "b1");
+    let cases = [("halves", HALF, "transaction_open"), ("late", DELAYED, "delayed")];
+    for (topic, properties, _) in cases {
+        broker.store(topic, &format!("{properties}KEYS\u{1}order\u{2}"));
+    }
+    restore(&cluster, &BROKERS, &back_up(&cluster, "backup"));
+    for (topic, _, state) in cases {
+        let report = cluster.admin(&format!("explain -t {topic} -g readers -k order")).json();
+        assert_eq!(report["messages"][0]["state"], state, "{report}");
+    }
 }
 
 #[test]

@@ -249,7 +249,12 @@ impl Admin {
                 Ok(Step::Done(id)) => return Ok(id),
                 Ok(Step::Wait { .. }) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
                 Ok(Step::Wait { id, lag }) => {
-                    let text = format!("node {id} still lags by {} entries", lag.unwrap_or_default());
+                    let text = match lag {
+                        Some(lag) => format!("node {id} still lags by {lag} entries"),
+                        None => format!(
+                            "node {id} has not started replicating; it may still be fetching a snapshot"
+                        ),
+                    };
                     return Err(AdminError::Unavailable(status_cause(0, &text)));
                 }
                 Ok(_) => {}

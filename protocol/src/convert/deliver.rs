@@ -9,6 +9,7 @@ use crate::convert::timestamp;
 use crate::message::digest::md5_upper_hex;
 use crate::message::properties::{Properties, name};
 use crate::message::record::{FLAG_COMPRESSED, Record};
+use crate::names::DEAD_LETTER_PREFIX;
 use crate::{FormatError, v2};
 
 /// Delivery metadata that is not in the record.
@@ -89,13 +90,23 @@ fn system_properties(
         trace_context: text(name::TRACE_CONTEXT),
         orphaned_transaction_recovery_duration: seconds
             .map(|seconds| prost_types::Duration { seconds, nanos: 0 }),
-        dead_letter_queue: text(name::DLQ_ORIGIN_TOPIC).map(|topic| v2::DeadLetterQueue {
-            topic,
-            message_id: text(name::DLQ_ORIGIN_MESSAGE_ID).unwrap_or_default(),
-        }),
+        dead_letter_queue: dead_letter_origin(&delivery.topic.name, properties),
         lite_topic: text(name::LITE_TOPIC),
         priority: number(properties, name::PRIORITY).and_then(|priority| i32::try_from(priority).ok()),
     }
+}
+
+/// An orderly remoting consumer stores its own copy as the dead letter, with the properties of a retry.
+fn dead_letter_origin(read_from: &str, properties: &Properties<'_>) -> Option<v2::DeadLetterQueue> {
+    let (topic, id) = match properties.get(name::DLQ_ORIGIN_TOPIC) {
+        Some(topic) => (topic, properties.get(name::DLQ_ORIGIN_MESSAGE_ID)),
+        None if read_from.starts_with(DEAD_LETTER_PREFIX) => (
+            properties.get(name::RETRY_TOPIC)?,
+            properties.get(name::ORIGIN_MESSAGE_ID).or(properties.get(name::UNIQ_KEY)),
+        ),
+        None => return None,
+    };
+    Some(v2::DeadLetterQueue { topic: topic.to_owned(), message_id: id.unwrap_or_default().to_owned() })
 }
 
 /// Infers the type with the same precedence as [`super::content_type`].

@@ -13,7 +13,7 @@ use mq_tests::{Cluster, TIMEOUT, block_on};
 use crate::raw_client::{self, RawClient, resource, seconds};
 
 pub(super) const HALF: &str = "TRAN_MSG\u{1}true\u{2}";
-const DELAYED: &str = "TIMER_DELAY_SEC\u{1}3600\u{2}";
+pub(super) const DELAYED: &str = "TIMER_DELAY_SEC\u{1}3600\u{2}";
 
 /// Clients of one broker.
 pub(super) struct Broker<'a> {
@@ -34,7 +34,7 @@ impl<'a> Broker<'a> {
         if response.code == response::SUCCESS { Ok(response) } else { Err(response.remark) }
     }
 
-    fn store(&self, topic: &str, properties: &str) -> Frame {
+    pub(super) fn store(&self, topic: &str, properties: &str) -> Frame {
         self.call(send(topic, properties)).expect("stored")
     }
 

@@ -5,7 +5,7 @@ use mq_protocol::message::properties::name;
 use mq_protocol::names::{Field, Invalid, Problem};
 use mq_protocol::topic_type;
 
-use crate::model::{InvalidRequest, Message, MessageType as T, content_type, property};
+use crate::model::{Error, ErrorCode, InvalidRequest, Message, MessageType as T, content_type, property};
 use crate::state::Topic;
 
 /// Longest delay before the first transaction check that a message may request.
@@ -71,7 +71,7 @@ pub(super) struct TimeLimits {
 }
 
 /// Returns when the message becomes visible. A delivery time in the past means now; one too far ahead is rejected.
-pub(super) fn release(message: &Message, limits: &TimeLimits) -> Result<Release, InvalidRequest> {
+pub(super) fn release(message: &Message, limits: &TimeLimits) -> Result<Release, Error> {
     if property(message, name::TRAN_MSG).is_some() {
         let check_after_ms =
             message.check_after_ms.map_or(limits.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
@@ -81,11 +81,14 @@ pub(super) fn release(message: &Message, limits: &TimeLimits) -> Result<Release,
         return match limits.now.saturating_add(delay_ms) {
             _ if delay_ms == 0 => Ok(Release::AtOnce),
             due if due <= limits.latest => Ok(Release::Due(due)),
-            _ => Err(InvalidRequest::BadRequest(format!(
-                "the delay is {} s; the limit is {} s",
-                delay_ms.div_ceil(1_000),
-                (limits.latest - limits.now) / 1_000
-            ))),
+            _ => Err(Error::new(
+                ErrorCode::IllegalDeliveryTime,
+                format!(
+                    "the delay is {} s; the limit is {} s",
+                    delay_ms.div_ceil(1_000),
+                    (limits.latest - limits.now) / 1_000
+                ),
+            )),
         };
     }
     let Some(time) = property(message, name::TIMER_DELIVER_MS) else { return Ok(Release::AtOnce) };
@@ -154,8 +157,10 @@ mod tests {
     fn delivery_time_is_bounded_and_a_past_one_means_now() {
         let (now, day) = (1_000_000_000_000_i64, 86_400_000);
         let limits = TimeLimits { now: now as u64, latest: (now + 40 * day) as u64, check_after_ms: 6_000 };
-        let release =
-            |ms: i128| release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &limits);
+        let release = |ms: i128| {
+            release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &limits)
+                .map_err(|error| error.code)
+        };
         for due in [now + 1, now + 39 * day] {
             assert_eq!(release(due.into()), Ok(Release::Due(due as u64)));
         }
@@ -163,12 +168,7 @@ mod tests {
             assert_eq!(release(past.into()), Ok(Release::AtOnce), "{past}");
         }
         for rejected in [(now + 41 * day).into(), i64::MAX.into(), i128::MAX, i128::MIN] {
-            let result = release(rejected);
-            let field = Field::DeliveryTime;
-            assert!(
-                matches!(&result, Err(InvalidRequest::Invalid(invalid)) if invalid.field == field),
-                "{result:?}"
-            );
+            assert_eq!(release(rejected), Err(ErrorCode::IllegalDeliveryTime), "{rejected}");
         }
     }
 }

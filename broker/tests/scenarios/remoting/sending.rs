@@ -153,7 +153,7 @@ async fn invalid_send_fails_alone_with_its_value_and_limit() {
         (send("t", 0, "ok", &[]), response::SUCCESS, ""),
         (send("t", 0, "", &[]), response::MESSAGE_ILLEGAL, "empty"),
         (send("t", 0, "ok", &[]), response::SUCCESS, ""),
-        (send("t", 0, "x", &[("TIMER_DELAY_SEC", "99999999")]), response::INVALID_PARAMETER, "99999999 s"),
+        (send("t", 0, "x", &[("TIMER_DELAY_SEC", "99999999")]), response::MESSAGE_ILLEGAL, "99999999 s"),
         (send("t", 0, vec![0; (4 << 20) + 1], &[]), response::MESSAGE_ILLEGAL, "4194305"),
         (send("t", 0, "x", &[("k", &long)]), response::MESSAGE_ILLEGAL, "16384"),
         (send("t", 0, "x", &[("DELAY", "soon")]), response::MESSAGE_ILLEGAL, "soon"),

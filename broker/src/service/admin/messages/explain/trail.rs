@@ -7,8 +7,9 @@ use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::tag::addressee;
 use mq_protocol::message::{MessageItem, MessagePointer, Record, Release};
-use mq_store::item::{ITEM_HEADER_LEN, items};
-use mq_store::{ItemRead, LogIndex, LogOffset, QueueId};
+use mq_store::commit_log::FRAME_HEADER_LEN;
+use mq_store::item::{ITEM_HEADER_LEN, padded};
+use mq_store::{ItemRead, LogOffset, QueueId};
 
 use super::Inquiry;
 use crate::group::consume::read;
@@ -169,15 +170,14 @@ impl Inquiry {
         }))
     }
 
-    /// Finds the number of an item in its frame.
+    /// Finds the number of an item in its frame. After a snapshot or restore, the frame cannot be read by its index.
     fn item_id(&self, physical: LogOffset, item: &ItemRead) -> Result<Option<ItemId>, BrokerError> {
-        let frames = self.view.shared().log.read(item.index, LogIndex(item.index.0 + 1), usize::MAX)?;
-        let Some(frame) = frames.first() else { return Ok(None) };
-        for (number, other) in (0..).zip(items(&frame.entry.body)) {
-            if frame.offset.0 + u64::from(other?.position) + ITEM_HEADER_LEN as u64 == physical.0 {
-                return Ok(Some(ItemId { index: item.index.0, item: number }));
-            }
+        let shared = self.view.shared();
+        let (mut at, mut number) = (item.frame_offset.0 + (FRAME_HEADER_LEN + ITEM_HEADER_LEN) as u64, 0);
+        while at < physical.0 {
+            at += padded(ITEM_HEADER_LEN + shared.log.read_item(LogOffset(at))?.body.len()) as u64;
+            number += 1;
         }
-        Ok(None)
+        Ok((at == physical.0).then_some(ItemId { index: item.index.0, item: number }))
     }
 }
