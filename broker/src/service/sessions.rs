@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -81,9 +81,6 @@ impl Session {
 pub(crate) struct Sessions {
     open: Mutex<BTreeMap<u64, Arc<Session>>>,
     next_id: AtomicU64,
-    /// Rotate transaction checks over the nodes, and over the producers on this one.
-    next_node: AtomicUsize,
-    next_producer: AtomicUsize,
 }
 
 /// A session's entry in [`Sessions`]. Dropping it removes the session.
@@ -146,7 +143,7 @@ impl Sessions {
                 pushed.into_iter().flatten().next()
             }
             Some(Recipient::ProducerGroup(_)) => {
-                let turn = self.next_producer.fetch_add(1, Ordering::Relaxed) % sessions.len().max(1);
+                let turn = turn(request) % sessions.len().max(1);
                 sessions.rotate_left(turn);
                 for session in &sessions {
                     if let Some(response) = session.channel.push(&request.broker_group, command).await {
@@ -162,6 +159,13 @@ impl Sessions {
             }
         }
     }
+}
+
+/// Rotates the checks of each transaction over the nodes, and over the producers on one. With a shared counter, two
+/// transactions would each keep getting the same one of two producers.
+fn turn(request: &PushRequest) -> usize {
+    let Some(PushCommand::CheckTransaction(check)) = &request.command else { return 0 };
+    check.transaction_id.bytes().map(usize::from).sum::<usize>() + check.half_message.attempt as usize
 }
 
 impl BrokerService {
@@ -220,7 +224,7 @@ impl BrokerService {
         let mut nodes: Vec<_> =
             self.nodes_around(&request.broker_group).await.into_iter().map(Some).collect();
         nodes.push(None);
-        let turn = self.sessions.next_node.fetch_add(1, Ordering::Relaxed) % nodes.len();
+        let turn = turn(request) % nodes.len();
         nodes.rotate_left(turn);
         for node in nodes {
             let pushed = match node {

@@ -122,8 +122,7 @@ impl CheckSender for BrokerService {
         Box::pin(async move {
             if is_from_remoting(&check.half_message) {
                 let recipient = check.client_id.clone().map(Recipient::ProducerGroup);
-                // The attempt counts checks, and the producer would take it for the number of retries.
-                check.half_message.attempt = 1;
+
                 let command = Some(PushCommand::CheckTransaction(check));
                 return self
                     .push(PushRequest { broker_group: group.name.clone(), recipient, command })

@@ -10,7 +10,7 @@ use mq_remoting::{Frame, Rejection, request};
 
 use super::{Call, Leader, Result, record};
 use crate::group::transaction::{End, HalfRef};
-use crate::model::CheckTransactionRequest;
+use crate::model::{CheckTransactionRequest, Delivery};
 use crate::state::epochs::SHORT_INDEX_BITS;
 
 /// The bits of a table offset that hold the item number. A log entry has fewer items than that.
@@ -50,7 +50,9 @@ pub(super) async fn end(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 
 /// Encodes a check, or returns `None` if the half message cannot be read.
 pub(super) async fn check(call: &Call, check: &CheckTransactionRequest) -> Option<Frame> {
-    let (half, id) = (&check.half_message, TransactionId::decode(&check.transaction_id).ok()?);
+    // The attempt counts checks, and the producer would take it for the number of retries.
+    let half = &Delivery { attempt: 1, ..check.half_message.clone() };
+    let id = TransactionId::decode(&check.transaction_id).ok()?;
     let message_id = properties::find(Record::parse(&half.record).ok()?.properties, name::UNIQ_KEY)?;
     let mut body = Vec::new();
     record::encode_readable(half, &check.topic.name, call, &mut body).await.ok()?;

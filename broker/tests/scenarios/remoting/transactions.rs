@@ -92,6 +92,35 @@ async fn check_reaches_the_producer_group_on_any_node_despite_absent_groups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn each_transaction_is_checked_with_every_producer() {
+    let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut configs = cluster(dir.path(), 1);
+    let limits = &mut configs[0].limits;
+    (limits.transaction_check_after_ms, limits.transaction_check_interval_ms) = (300, 300);
+    limits.transaction_checks_max = 1_000;
+    let brokers = start(&configs).await;
+    put_topic(&configs[0], "t", MessageType::Normal).await;
+    let mut producers = [connect(&configs[0]).await, connect(&configs[0]).await];
+    for (producer, id) in producers.iter_mut().zip(["first", "second"]) {
+        ok(producer, heartbeat(id, "producers")).await;
+        ok(producer, half(id)).await;
+    }
+    for producer in &mut producers {
+        let mut unchecked = vec!["first", "second"];
+        for _ in 0..30 {
+            let check = producer.server_request(request::CHECK_TRANSACTION_STATE).await.expect("a check");
+            assert_eq!(records(&check)[0].reconsume_times, 0);
+            unchecked.retain(|id| check.text("transactionId") != Ok(id));
+            if unchecked.is_empty() {
+                break;
+            }
+        }
+        assert_eq!(unchecked, [""; 0]);
+    }
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reply_reaches_the_requester_on_another_node() {
     let (_env, configs, brokers) = started(3).await;
     let (mut requester, mut responder) = (connect(&configs[1]).await, connect(&configs[2]).await);
