@@ -19,7 +19,7 @@ pub const TIME_LIMIT_MAX: Duration = Duration::from_secs(3 * 3_600);
 const TOPIC: &str = "jepsen-filler";
 /// Fits the smallest frame and body limits of a swarm run.
 const BODY_BYTES: usize = 60_000;
-/// Enough to fill a segment of a sandbox.
+/// Enough to fill the default segment of a sandbox.
 const MESSAGES: usize = 72;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

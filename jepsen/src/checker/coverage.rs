@@ -62,7 +62,7 @@ fn missing_successes(operations: &[Operation], checker: &Checker, phase: &str, l
 }
 
 /// Describes the shortfall if `count` is below `least`.
-pub(super) fn too_few(what: &str, count: usize, least: usize) -> Option<String> {
+pub(crate) fn too_few(what: &str, count: usize, least: usize) -> Option<String> {
     (count < least).then(|| format!("{count} {what}, at least {least} are needed"))
 }
 

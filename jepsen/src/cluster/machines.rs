@@ -122,7 +122,7 @@ impl Machines {
         Ok(site)
     }
 
-    /// Completes a power cut of paused nodes: shuts their disks down, runs `kill` and remounts the disks.
+    /// Completes a power cut of paused nodes: runs `kill`, then shuts their disks down and remounts them.
     /// With `torn`, a random part of the unsynced data survives.
     pub async fn lose_power(
         &self,
@@ -132,11 +132,13 @@ impl Machines {
     ) -> anyhow::Result<Vec<PowerCut>> {
         let disks: Vec<_> =
             nodes.iter().map(|node| Ok((*node, self.disk(node)?))).collect::<anyhow::Result<_>>()?;
+        // A delayed sync would complete while the disks are read.
+        kill().await?;
         let before: Vec<_> = disks.iter().map(|(_, disk)| disk.view()).collect::<anyhow::Result<_>>()?;
         for (_, disk) in &disks {
             disk.shut_down()?;
         }
-        kill().await?;
+
         let mut cuts = Vec::new();
         for ((node, disk), before) in disks.into_iter().zip(before) {
             disk.remount()?;

@@ -11,12 +11,13 @@ use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{
-    GetNameStatusRequest, GetStatusRequest, GetTopicRouteRequest, GroupStatus, ListMembersRequest,
-    MarkDigestRequest, ReadDigestRequest, ReadDigestResponse,
+    BrokerGroupInfo, GetNameStatusRequest, GetStatusRequest, GetTopicRouteRequest, GroupStatus,
+    ListMembersRequest, MarkDigestRequest, ReadDigestRequest, ReadDigestResponse,
 };
 
 use super::Cluster;
 use crate::history::record::{Digest, Status};
+use crate::rpc::names;
 use crate::rpc::{Channel, Connector};
 
 /// Timeout of a status request.
@@ -274,6 +275,32 @@ impl Observer {
         Ok(())
     }
 
+    /// Waits until the name servers have marked all broker groups as lost, or none.
+    pub(crate) async fn wait_until_lost(&self, lost: bool, limit: Duration) -> anyhow::Result<()> {
+        let end = Instant::now() + limit;
+        for (node, address) in &self.names {
+            let is_marked = |groups: &[BrokerGroupInfo]| {
+                !groups.is_empty() && groups.iter().all(|group| group.lost == lost)
+            };
+            while !names::registrations(self.channel(address)?)
+                .await
+                .is_ok_and(|(_, groups)| is_marked(&groups))
+            {
+                ensure!(
+                    Instant::now() < end,
+                    "{node} lists a broker group with lost = {} after {limit:?}",
+                    !lost
+                );
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn data_members(&self, group: &str) -> &[(String, String)] {
+        if group == NAME_GROUP { &self.names } else { &self.brokers }
+    }
+
     async fn compare_routes(&self, topic: &str, clients: &[(String, String)]) -> anyhow::Result<()> {
         let leaders = self.broker_leaders().await;
         ensure!(leaders.len() == self.broker_groups.len(), "a broker group has no ready leader");
@@ -294,7 +321,7 @@ impl Observer {
         Ok(())
     }
 
-    /// Proposes a mark and compares the digests of all members of a broker group.
+    /// Proposes a mark and compares the digests of all members of a broker group or of the name servers.
     pub async fn digest(&self, group: &str, limit: Duration) -> anyhow::Result<Digest> {
         let end = Instant::now() + limit;
         loop {
@@ -315,12 +342,17 @@ impl Observer {
     ) -> anyhow::Result<Option<Digest>> {
         let (mark, index) = self.mark(group, end).await?;
         let mut responses: Vec<(String, ReadDigestResponse)> = Vec::new();
-        for (node, address) in &self.brokers {
-            let mut client = BrokerAdminClient::new(self.channel(address)?);
+        for (node, address) in self.data_members(group) {
             loop {
-                let request = ReadDigestRequest { group: group.into(), mark };
-                let response =
-                    tokio::time::timeout(Duration::from_secs(10), client.read_digest(request)).await;
+                let (channel, request) =
+                    (self.channel(address)?, ReadDigestRequest { group: group.into(), mark });
+                let read = async {
+                    match group {
+                        NAME_GROUP => RegistryClient::new(channel).read_name_digest(request).await,
+                        _ => BrokerAdminClient::new(channel).read_digest(request).await,
+                    }
+                };
+                let response = tokio::time::timeout(Duration::from_secs(10), read).await;
                 let problem = match response {
                     Ok(Ok(response)) => {
                         let response = response.into_inner();
@@ -353,12 +385,14 @@ impl Observer {
     async fn mark(&self, group: &str, end: Instant) -> anyhow::Result<(u64, u64)> {
         let mut problem = "no broker".to_owned();
         loop {
-            for (node, address) in &self.brokers {
-                let mut client = BrokerAdminClient::new(self.channel(address)?);
-                match client
-                    .mark_digest(MarkDigestRequest { group: group.into(), ..Default::default() })
-                    .await
-                {
+            for (node, address) in self.data_members(group) {
+                let (channel, request) =
+                    (self.channel(address)?, MarkDigestRequest { group: group.into(), ..Default::default() });
+                let marked = match group {
+                    NAME_GROUP => RegistryClient::new(channel).mark_name_digest(request).await,
+                    _ => BrokerAdminClient::new(channel).mark_digest(request).await,
+                };
+                match marked {
                     Ok(response) => {
                         let response = response.into_inner();
                         let result = response.result.unwrap_or_default();

@@ -29,6 +29,10 @@ impl Timeline {
         self.faults.send_modify(|faults| faults.are_expected = are_expected);
     }
 
+    pub(crate) fn expects_faults(&self) -> bool {
+        self.faults.borrow().are_expected
+    }
+
     /// Marks the time of a fault.
     pub(crate) async fn during<T>(&self, fault: impl Future<Output = T>) -> T {
         self.faults.send_modify(|faults| faults.changes += 1);

@@ -27,6 +27,12 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 pub enum Action {
     /// Restart the brokers or the name servers one by one
     Restart,
+    /// Stop all brokers, all name servers or both at once, and start them from their final checkpoints
+    Reboot,
+    /// Block the name servers' ports until they have marked the broker groups as lost
+    Firewall,
+    /// Reset the connections between the nodes, as the restart of a proxy does
+    Disconnect,
     /// Shut a machine down for 12 s, and kill a leader as it returns
     Outage,
     /// Add queues to the topic of the queue workload, or take them out of use
@@ -54,7 +60,7 @@ impl Action {
 
     /// Returns how often a run must carry it out.
     pub(super) fn required(self) -> usize {
-        if matches!(self, Self::Resize | Self::Upgrade) { 2 } else { 1 }
+        if matches!(self, Self::Reboot | Self::Resize | Self::Upgrade) { 2 } else { 1 }
     }
 }
 
@@ -74,6 +80,9 @@ impl Nemesis {
                     self.roll(nodes, &[], random).await
                 }
                 Action::Outage => self.outage(random).await,
+                Action::Reboot => self.reboot(turn).await,
+                Action::Firewall => self.firewall(random).await,
+                Action::Disconnect => self.disconnect(random).await,
                 Action::Resize => {
                     let queues = if turn.is_multiple_of(2) { QUEUES + 2 + turn as u32 } else { QUEUES };
                     self.retry_mqadmin(&[
@@ -138,6 +147,44 @@ impl Nemesis {
             self.cluster.wait_for_exit(node).await?;
         }
         Ok(())
+    }
+
+    async fn reboot(&self, turn: usize) -> anyhow::Result<()> {
+        let prefix = ["b", "n", "", "b"][turn % 4];
+        let nodes = Vec::from_iter(self.cluster.nodes().filter(|node| node.starts_with(prefix)));
+        self.stop(&nodes, Signal::TERM).await?;
+        self.restart(&nodes).await?;
+        self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
+    }
+
+    async fn firewall(&self, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+        let switch = self.cluster.machines()?.switch();
+        self.observer.wait_until_lost(false, RECOVERY_TIMEOUT).await?;
+        switch.filter_output(Some(&format!("tcp dport {} drop", ports(&self.cluster.names))))?;
+        // A new leader of the name servers has never heard from the groups.
+        self.offer_leadership(
+            NAME_GROUP,
+            self.cluster.members(NAME_GROUP).choose(random).context("no name server")?,
+        )
+        .await;
+        let lost = self.observer.wait_until_lost(true, RECOVERY_TIMEOUT).await;
+        switch.filter_output(None).and(lost)?;
+        self.observer.wait_until_lost(false, RECOVERY_TIMEOUT).await
+    }
+
+    async fn disconnect(&self, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+        let switch = self.cluster.machines()?.switch();
+        // Either Raft's connections too, or only those of forwarded requests, as their responses leave.
+        let responses =
+            format!("tcp sport {}", ports(&[&self.cluster.brokers[..], &self.cluster.names].concat()));
+        for selection in [&responses, "", &responses, &responses] {
+            switch
+                .filter_output(Some(&format!("{selection} tcp flags & psh == psh reject with tcp reset")))?;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            switch.filter_output(None)?;
+            tokio::time::sleep(Duration::from_millis(random.random_range(300..900))).await;
+        }
+        self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
     }
 
     async fn outage(&self, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
@@ -219,4 +266,10 @@ impl Nemesis {
         }
         self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
     }
+}
+
+/// Formats the ports of nodes as an nftables set.
+fn ports(nodes: &[(String, String)]) -> String {
+    let ports = nodes.iter().filter_map(|(_, address)| address.rsplit(':').next());
+    format!("{{ {} }}", Vec::from_iter(ports).join(", "))
 }

@@ -170,6 +170,11 @@ impl Nemesis {
         Ok((new.group.term > old.group.term, detail))
     }
 
+    /// Asks once for a transfer to `node`, which may be unable to lead.
+    pub(super) async fn offer_leadership(&self, group: &str, node: &str) {
+        let _ = self.mqadmin(group, &["transferLeader", "--member", node, "--timeout", "2s"]).await;
+    }
+
     /// Repeats a step until the leader of each group shows its result. A command whose outcome is unknown may
     /// have taken effect, so its exit code does not decide.
     async fn apply(&self, groups: &[String], node: &str, step: Step<'_>) -> anyhow::Result<()> {

@@ -43,7 +43,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Faults between two operator actions.
-const FAULTS_PER_ACTION: u32 = 3;
+const FAULTS_PER_ACTION: u32 = 2;
 /// Extra time for a slow host to reach the required fault coverage.
 const MAX_EXTENSION: Duration = Duration::from_secs(300);
 
@@ -123,7 +123,8 @@ impl Nemesis {
             let wait = self.interval / 4 + pause(&mut random, self.interval * 3 / 4).min(2 * self.interval);
             let duration = Duration::from_millis(random.random_range(1_500..3_500));
             let (actions, acted) = (&self.extras.actions, self.acted.load(Ordering::Relaxed));
-            let owes_action = actions.iter().any(|action| acted < action.required() * actions.len());
+            let owes_action =
+                (0..).zip(actions).any(|(at, action)| acted <= (action.required() - 1) * actions.len() + at);
             let is_covered = self.coverage.lock().is_sufficient(&self.classes);
             let end = if is_covered && !owes_action { until } else { until + MAX_EXTENSION };
             if Instant::now() + wait + duration > end {
@@ -216,6 +217,10 @@ impl Nemesis {
         let node = aim.node.as_str();
         match planned.class {
             Class::Kill => self.kill(planned, node, duration).await,
+            // A transfer to a member that stops responding must fail without harm.
+            Class::Pause if planned.target == Target::Random => {
+                tokio::join!(self.pause(planned, node, duration), self.offer_leadership(&aim.group, node)).0
+            }
             Class::Pause => self.pause(planned, node, duration).await,
             Class::KillAll => self.kill_all(planned, duration).await,
             Class::Partition => self.partition(planned, node, duration, random).await,
@@ -228,7 +233,16 @@ impl Nemesis {
             Class::Clock => self.shift_clocks(planned, &aim, duration, random).await,
             Class::Delay => self.delay_links(planned, node, duration, random).await,
             Class::Combined => self.combine(planned, &aim, duration, random).await,
+        }?;
+        // Whatever the fault left behind on a node shows only while that node leads.
+        if node != "all" && stream(self.seed, &format!("lead-{}", self.cluster.timeline.changes())).random() {
+            self.offer_leadership(
+                &aim.group,
+                if planned.class == Class::File { self.expendable(&aim.group) } else { node },
+            )
+            .await;
         }
+        Ok(())
     }
 
     /// Resolves a target at the time the fault starts.

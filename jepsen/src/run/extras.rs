@@ -55,6 +55,10 @@ impl Extras {
                 acts(Action::Retire) && (cluster.groups < 2 || settings.snapshots),
                 "retire needs --groups 2 or more, and excludes the fault member",
             ),
+            (
+                (acts(Action::Firewall) || acts(Action::Disconnect)) && !cluster.sandbox,
+                "firewall and disconnect need --sandbox",
+            ),
             (acts(Action::Resize) && !runs("queue"), "resize needs the workload queue"),
             (
                 acts(Action::Upgrade) != self.upgrade_to.is_some(),

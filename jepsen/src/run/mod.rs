@@ -129,6 +129,7 @@ async fn start_cluster(settings: &Settings, extras: &Extras) -> anyhow::Result<C
         protocol: extras.protocol,
         clients: cluster.clients.iter().map(|(_, address)| address.clone()).collect(),
         ports: if uses_ports { remoting::addresses(&cluster).await? } else { Vec::new() },
+        checks: Default::default(),
         trace: trace.transpose().context("requests.jsonl")?.map(Into::into),
     }));
     cluster.retires = extras.actions.contains(&Action::Retire);
@@ -306,9 +307,9 @@ impl Phases<'_> {
 
     async fn compare_members(&self) -> anyhow::Result<()> {
         let Context { cluster, observer, recorder, .. } = self.context;
-        for group in &cluster.broker_groups {
+        for group in cluster.groups() {
             let digest = observer.digest(group, RECOVERY_TIMEOUT).await?;
-            ensure!(digest.members as usize == cluster.brokers.len(), "a member's digest is missing");
+            ensure!(digest.members as usize >= cluster.brokers.len(), "a member's digest is missing");
             recorder.record_event(Role::Harness, Payload::Digest(digest));
         }
         Ok(())

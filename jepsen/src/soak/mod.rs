@@ -6,7 +6,7 @@ mod plan;
 mod progress;
 mod swarm;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
@@ -170,7 +170,13 @@ impl Jobs<'_> {
         let limit = 3 * self.settings.time_limit + OVERHEAD_MAX;
         let Ok(status) = tokio::time::timeout(limit, child.wait()).await else {
             println!("killed   {}: still running after {limit:?}", run.cell);
-            return Ok(verdict::HARNESS_FAILURE.into());
+            child.kill().await?;
+            let exit = if has_violation(&run.dir(self.settings)) {
+                verdict::INVALID
+            } else {
+                verdict::HARNESS_FAILURE
+            };
+            return Ok(exit.into());
         };
         Ok(status?.code().unwrap_or(verdict::HARNESS_FAILURE.into()))
     }
@@ -223,4 +229,12 @@ fn measure(records: &[Record]) -> anyhow::Result<(u64, u64, u64)> {
         matches!(&record.op, Payload::Fault(fault) if fault.took_effect == Some(true) && fault.detail.starts_with(POWER_CUT))
     });
     Ok((Duration::from_nanos(end - start).as_secs(), leader_moves(records) as u64, power_cuts.count() as u64))
+}
+
+/// Checks the histories of a run that did not finish.
+fn has_violation(dir: &Path) -> bool {
+    let dirs = Workload::all().iter().map(|workload| dir.join(workload.name)).chain([dir.to_owned()]);
+    let mut histories = dirs.flat_map(|dir| History::read(&dir.join("history.jsonl")));
+    histories
+        .any(|history| crate::checker::check(&history).is_ok_and(|report| report.verdict == Verdict::Invalid))
 }

@@ -2,7 +2,6 @@
 //!
 //! Each run leaves most features out, so that those it has occur often (swarm testing).
 
-use clap::ValueEnum as _;
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha8Rng;
@@ -16,6 +15,9 @@ use crate::run::{Action, WITH_DESTRUCTION, WITH_RETENTION, Workload};
 const CLASSES_PER_RUN: usize = 3;
 /// Every mix has one of these, because a run whose leaders never change is not valid.
 const LEADER_CHANGING: [Class; 4] = [Class::Kill, Class::Pause, Class::Partition, Class::Power];
+/// Three groups cost about twice the CPU time of the others.
+const LAYOUTS: [Layout; 6] =
+    [Layout::OneGroup, Layout::OneGroup, Layout::OneGroup, Layout::Pair, Layout::Secure, Layout::ThreeGroups];
 /// Each setting keeps its default in half of the runs.
 const SETTINGS: &[(&str, &[u64])] = &[
     ("limits.body_bytes_max", &[65_536, 1 << 20]),
@@ -52,45 +54,62 @@ impl Swarm {
     /// Returns the arguments of `mqjepsen` for the run with this seed.
     pub fn arguments(&self, seed: u64) -> Vec<String> {
         let random = &mut stream(seed, "swarm");
-        let layout = self.layout.unwrap_or(pick(random, Layout::value_variants()));
-        // Retention and destructive actions exclude most workloads, so they get runs of their own.
+
         let names = Vec::from_iter(Workload::all().iter().map(|workload| workload.name));
-        let drawn = pick(random, &[&names[..], &["retain", "retain", "retain", "stream", "stream"]].concat());
+        // Consecutive seeds go through all workloads.
+        let turns = [&["retain", "stream"], &names[..], &["retain"]].concat();
+        let drawn = turns[(seed % turns.len() as u64) as usize];
         let first = self.workload.as_deref().unwrap_or(drawn);
+        // Only three groups can retire one.
+        let layouts = if WITH_DESTRUCTION.contains(&first) {
+            &[Layout::OneGroup, Layout::ThreeGroups]
+        } else {
+            &LAYOUTS[..]
+        };
+        let layout = self.layout.unwrap_or(pick(random, layouts));
         let actions = actions(first, layout, random);
+        let faults = faults(seed, &actions, random);
         let mut workloads = vec![first, "contract"];
+        // Retention and destructive actions exclude most workloads.
         if first == "retain" {
             workloads.push(pick(random, &WITH_RETENTION));
         } else if actions.iter().any(|action| action.is_destructive()) {
             workloads.push("stream");
+        } else if faults.contains(&Class::Clock) {
+            // Only this workload knows what is early after a clock step.
+            workloads.push("delay");
         } else {
-            workloads.extend(names.choose_multiple(random, 2).filter(|name| **name != "retain"));
-            workloads.extend(random.random_bool(0.4).then_some("stream"));
+            workloads.extend(names.choose(random).filter(|name| **name != "retain"));
         }
         let workloads = Vec::from_iter(
             (0..workloads.len())
                 .filter(|at| !workloads[..*at].contains(&workloads[*at]))
                 .map(|at| workloads[at]),
         );
+
         let mut text = format!(
             "test --sandbox --seed {seed} --workload {} --nemesis {} --protocol {} --rate {} {}",
             workloads.join(","),
-            Vec::from_iter(faults(&actions, random).into_iter().map(Class::name)).join(","),
+            Vec::from_iter(faults.iter().map(|class| class.name())).join(","),
             pick(random, &["grpc", "remoting", "mixed", "mixed"]),
-            self.rate.unwrap_or(pick(random, &[20, 30, 50])),
+            self.rate.unwrap_or(pick(random, &[15, 20, 30])),
             layout.options().join(" "),
         );
         if workloads.contains(&"stream") && self.rate.is_none() {
             text += &format!(" --stream-rate {}", pick(random, &[50, 300, 1_000]));
         }
-        if !actions.is_empty() {
-            text +=
-                &format!(" --actions {}", Vec::from_iter(actions.into_iter().map(Action::name)).join(","));
-        }
+        text += &format!(" --actions {}", Vec::from_iter(actions.into_iter().map(Action::name)).join(","));
         // The retain workload has its own segment size.
         if first != "retain" {
-            let segment = pick(random, &[256 << 10, 1 << 20, 4 << 20]);
+            let segment: u32 =
+                pick(random, &[256 << 10, 256 << 10, 1 << 20, 1 << 20, 4 << 20, 4 << 20, 16 << 20]);
+            // A run with this fault first fills a segment of at most 4 MiB.
+            let segment = if faults.contains(&Class::Member) { segment.min(4 << 20) } else { segment };
             text += &format!(" --set log.segment_size={segment} --set log.frame_limit={}", segment / 2);
+        }
+        // Clients would create the topics that a workload deletes, or add copies in other broker groups.
+        if layout != Layout::ThreeGroups && !workloads.contains(&"topic") && random.random_ratio(1, 4) {
+            text += " --set auto_create_topics=true";
         }
         for (key, values) in SETTINGS {
             if random.random() {
@@ -109,20 +128,27 @@ fn actions(first: &str, layout: Layout, random: &mut ChaCha8Rng) -> Vec<Action> 
         _ if WITH_DESTRUCTION.contains(&first) && layout != Layout::Pair => {
             vec![pick(random, &[Action::Restore, Action::Recover])]
         }
-        ("queue", _) => vec![Action::Resize],
-        ("retain", _) | (_, Layout::Pair) if random.random() => vec![Action::Outage],
-        _ => [Action::Restart, Action::Outage].get(random.random_range(0..6)).copied().into_iter().collect(),
+        ("queue", _) => vec![Action::Reboot, Action::Resize],
+        ("retain", _) | (_, Layout::Pair) if random.random() => vec![Action::Reboot, Action::Outage],
+        _ => {
+            let others =
+                [Action::Restart, Action::Outage, Action::Firewall, Action::Disconnect, Action::Disconnect];
+            [Action::Reboot].into_iter().chain(others.get(random.random_range(0..7)).copied()).collect()
+        }
     }
 }
 
-fn faults(actions: &[Action], random: &mut ChaCha8Rng) -> Vec<Class> {
+fn faults(seed: u64, actions: &[Action], random: &mut ChaCha8Rng) -> Vec<Class> {
     let destroys = actions.iter().any(|action| action.is_destructive());
     let is_allowed =
         |class: &Class| !(destroys && matches!(class, Class::File | Class::Combined | Class::Member));
     let mut classes: Vec<Class> = Class::all().filter(is_allowed).collect();
+    // Consecutive seeds go through all classes.
+    let turn = classes.remove((seed % classes.len() as u64) as usize);
     classes.shuffle(random);
     let changing = classes.iter().position(|class| LEADER_CHANGING.contains(class));
     classes.swap(0, changing.unwrap_or(0));
+    classes.insert(1, turn);
     classes.truncate(CLASSES_PER_RUN - usize::from(destroys));
     classes
 }
@@ -137,7 +163,7 @@ mod tests {
     fn every_mix_changes_leaders_and_every_class_occurs() {
         let mut seen = BTreeSet::new();
         for seed in 0..100 {
-            let classes = faults(&[], &mut stream(seed, "mix"));
+            let classes = faults(seed, &[], &mut stream(seed, "mix"));
             assert!(LEADER_CHANGING.contains(&classes[0]), "{classes:?}");
             assert_eq!(classes.iter().collect::<BTreeSet<_>>().len(), CLASSES_PER_RUN);
             seen.extend(classes);
@@ -163,8 +189,19 @@ mod tests {
             .chain(Workload::all().iter().map(|workload| workload.name))
             .chain(SETTINGS.iter().map(|(key, _)| *key))
             .chain([
-                "restart", "outage", "resize", "retire", "restore", "recover", "--pair", "--secure",
-                "--groups", "remoting",
+                "restart",
+                "outage",
+                "reboot",
+                "firewall",
+                "disconnect",
+                "resize",
+                "retire",
+                "restore",
+                "recover",
+                "--pair",
+                "--secure",
+                "--groups",
+                "remoting",
             ]);
         assert_eq!(Vec::from_iter(names.filter(|name| !seen.contains(*name))), [""; 0]);
     }

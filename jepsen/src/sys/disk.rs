@@ -179,7 +179,7 @@ impl Disk {
         self.mount.join(".ballast")
     }
 
-    /// Reads all files.
+    /// Reads all files except those that only reserve space.
     pub fn view(&self) -> anyhow::Result<DiskContents> {
         let mut view = DiskContents::new();
         collect(&self.mount, &self.mount, &mut view)?;
@@ -239,7 +239,7 @@ fn collect(root: &Path, dir: &Path, view: &mut DiskContents) -> anyhow::Result<(
         let path = entry?.path();
         if path.is_dir() {
             collect(root, &path, view)?;
-        } else if path.is_file() {
+        } else if path.is_file() && !path.ends_with("headroom") && !path.ends_with(".ballast") {
             // Sparse files may be large, but the image size bounds them.
             let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
             view.insert(path.strip_prefix(root).context("below the root")?.to_owned(), bytes);

@@ -104,6 +104,15 @@ impl Switch {
         all.filter(|(from, to)| from != to && (sites.contains(from) || sites.contains(to))).collect()
     }
 
+    /// Applies an nftables rule to the packets that each site sends to any site, itself included. `None` removes it.
+    pub(crate) fn filter_output(&self, rule: Option<&str>) -> anyhow::Result<()> {
+        let commands = rule.map_or(format!("delete table ip {TABLE}"), |rule| format!(
+        "add table ip {TABLE}; add chain ip {TABLE} leaving {{ type filter hook output priority 0; }}; \
+             add rule ip {TABLE} leaving ip daddr != {NETWORK}.{HARNESS_SITE} {rule}"));
+        (1..=self.sites)
+            .try_for_each(|site| tool("ip", &["netns", "exec", &name(site), "nft", &commands]).map(drop))
+    }
+
     /// Heals all partitions.
     pub fn heal_all(&self) -> anyhow::Result<()> {
         tool("nft", &["flush", "set", "bridge", TABLE, "pairs"]).map(drop)

@@ -68,6 +68,10 @@ impl Context {
             .find_map(|setting| setting.strip_prefix(key)?.strip_prefix('='))
     }
 
+    pub(crate) fn creates_topics(&self) -> bool {
+        self.setting_text("auto_create_topics") == Some("true")
+    }
+
     /// Returns the retention period if expired messages are deleted at any hour.
     pub(crate) fn retention(&self) -> Option<Duration> {
         self.setting_text("retention.delete_when").filter(|hours| *hours == "[]")?;

@@ -8,7 +8,9 @@ mod seen;
 
 use std::fs::File;
 use std::io::Write as _;
+use std::time::Instant;
 
+use super::pending::TransactionCheck;
 pub(crate) use link::{Dialect, Link};
 pub(crate) use message::{Draft, PRODUCER_GROUP, Timing, timestamp};
 use parking_lot::Mutex;
@@ -38,9 +40,11 @@ pub(crate) struct Wire {
     pub ports: Vec<Vec<String>>,
     /// Receives one JSON line per request, for `jepsen/check-requests.py`.
     pub trace: Option<Mutex<File>>,
+    /// Transaction checks that arrived on the connection of a send, with the start of that send.
+    pub checks: Mutex<Vec<(Instant, TransactionCheck)>>,
 }
 
-// `Connector` holds it and is unwind safe in the released API. The trace has no invariant that a panic could break.
+// `Connector` holds it and is unwind safe in the released API. Its mutexes guard no invariant that a panic could break.
 impl std::panic::RefUnwindSafe for Wire {}
 
 impl Wire {

@@ -2,8 +2,10 @@
 //!
 //! Its handles are `GROUP_INDEX RECALL_HANDLE` and `GROUP_INDEX TABLE_OFFSET PHYSICAL_OFFSET`. Those of gRPC have no space.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use mq_protocol::message::id::offset_of_message_id;
 use mq_protocol::token::TransactionId;
 use mq_remoting::{Frame, request};
 use rand::Rng;
@@ -19,6 +21,8 @@ use crate::rpc::{Receipt, RequestError, Target};
 
 /// The bits of a table offset that hold the item number.
 const ITEM_BITS: u32 = 20;
+/// An older check would be recorded so late that it could seem to follow the end of its transaction.
+const CHECK_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// One client's connections to one broker, by the index of the broker group.
 #[derive(Debug)]
@@ -26,12 +30,13 @@ pub(crate) struct Producer {
     links: Vec<Mutex<Link>>,
     client_id: String,
     target: Target,
+    wire: Arc<super::Wire>,
 }
 
 /// Returns the physical offsets in the response to a send.
 pub(crate) fn physical_offsets(response: &Frame) -> Vec<u64> {
     let ids = response.optional_text("msgId").unwrap_or_default().split(',');
-    ids.filter_map(|id| u64::from_str_radix(id.get(id.len().checked_sub(16)?..)?, 16).ok()).collect()
+    ids.filter_map(offset_of_message_id).collect()
 }
 
 /// Encodes the end of a transaction; `None` is the outcome "unknown".
@@ -63,13 +68,13 @@ impl Producer {
             Mutex::new(link)
         };
         let links = wire.ports.iter().map(link).collect();
-        Some(Self { links, client_id: client_id.to_owned(), target: target.clone() })
+        Some(Self { links, client_id: client_id.to_owned(), target: target.clone(), wire: Arc::clone(wire) })
     }
 
     pub(crate) async fn send(&self, draft: Draft, queue: u32) -> Result<Receipt, RequestError> {
         let (group, timing, short) =
             (queues::broker_group(queue), draft.timing, stream(1, &draft.mid).random());
-        let mut link = self.links[group].lock().await;
+        let (mut link, began) = (self.links[group].lock().await, Instant::now());
         let response = link
             .call(Draft::to_remoting(&[draft], &self.target.topic, queues::id(queue), short), &[])
             .await?;
@@ -77,7 +82,10 @@ impl Producer {
         let handle = match timing {
             Timing::Now => return Ok(Receipt { offset, handle: String::new() }),
             Timing::Half(_) => {
-                // The broker would send checks on this connection, and nobody reads them.
+                // The broker sends checks on this connection too, and nobody would read later ones.
+                while let Ok(Some(check)) = next_check(group, &mut link).await {
+                    self.wire.checks.lock().push((began, check));
+                }
                 link.close();
                 let physical = physical_offsets(&response).pop().ok_or_else(|| malformed("no offset id"))?;
                 format!("{group} {offset} {physical}")
@@ -110,19 +118,27 @@ impl Producer {
 
     /// Returns a transaction check that has arrived from any broker group.
     pub(crate) async fn check(&self) -> Result<Option<TransactionCheck>, RequestError> {
+        self.wire.checks.lock().retain(|(began, _)| began.elapsed() < CHECK_AGE_MAX);
+        if let Some((_, check)) = self.wire.checks.lock().pop() {
+            return Ok(Some(check));
+        }
         for (group, link) in self.links.iter().enumerate() {
             let mut link = link.lock().await;
             link.greeting.get_or_insert_with(|| heartbeat(&self.client_id, &self.target.topic));
-            let Some(check) = link.pushed(request::CHECK_TRANSACTION_STATE, Duration::ZERO).await? else {
-                continue;
-            };
-            let half =
-                Seen::from_remoting(&check.body, link.dialect).map_err(malformed)?.pop().unwrap_or_default();
-            let [table, physical] = ["tranStateTableOffset", "commitLogOffset"].map(|name| check.text(name));
-            let transaction_id =
-                format!("{group} {} {}", table.map_err(malformed)?, physical.map_err(malformed)?);
-            return Ok(Some(TransactionCheck { mid: half.verify(true).0, transaction_id }));
+            if let Some(check) = next_check(group, &mut link).await? {
+                return Ok(Some(check));
+            }
         }
         Ok(None)
     }
+}
+
+async fn next_check(group: usize, link: &mut Link) -> Result<Option<TransactionCheck>, RequestError> {
+    let Some(check) = link.pushed(request::CHECK_TRANSACTION_STATE, Duration::ZERO).await? else {
+        return Ok(None);
+    };
+    let half = Seen::from_remoting(&check.body, link.dialect).map_err(malformed)?.pop().unwrap_or_default();
+    let [table, physical] = ["tranStateTableOffset", "commitLogOffset"].map(|name| check.text(name));
+    let transaction_id = format!("{group} {} {}", table.map_err(malformed)?, physical.map_err(malformed)?);
+    Ok(Some(TransactionCheck { mid: half.verify(true).0, transaction_id }))
 }

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use mq_protocol::message::Record;
+use mq_protocol::message::digest::md5_upper_hex;
 use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::record::total_size;
 use mq_protocol::v2;
 use mq_remoting::compression::{Codec, INFLATED_MAX};
 use mq_remoting::version;
 
-use super::{Dialect, Draft};
+use super::{Dialect, Draft, Timing};
 use crate::body;
 
 #[derive(Debug, Clone, Default)]
@@ -23,6 +24,8 @@ pub(crate) struct Seen {
     pub store_ms: u64,
     /// The original topic of a retry or dead letter.
     pub origin: Option<String>,
+    /// Its original id.
+    pub origin_id: Option<String>,
     /// Only gRPC receives have one.
     pub handle: String,
     /// Only remoting has one.
@@ -37,6 +40,14 @@ impl Seen {
         };
         let content = Draft {
             body: match system.body_encoding() {
+                // The official clients discard such a message.
+                _ if system
+                    .body_digest
+                    .as_ref()
+                    .is_some_and(|digest| digest.checksum != md5_upper_hex(&message.body)) =>
+                {
+                    Bytes::new()
+                }
                 v2::Encoding::Gzip => inflate(Codec::Gzip, &message.body),
                 _ => message.body,
             },
@@ -47,6 +58,8 @@ impl Seen {
             trace_context: system.trace_context,
             born_ms: ms(system.born_timestamp),
             message_group: system.message_group,
+            priority: system.priority,
+            timing: system.delivery_timestamp.map_or(Timing::Now, |time| Timing::AtMs(ms(Some(time)))),
             ..Draft::default()
         };
         Self {
@@ -56,6 +69,7 @@ impl Seen {
             offset: system.queue_offset.map_or(u64::MAX, i64::cast_unsigned),
             attempt: system.delivery_attempt.unwrap_or(0).cast_unsigned(),
             store_ms: ms(system.store_timestamp),
+            origin_id: system.dead_letter_queue.as_ref().map(|origin| origin.message_id.clone()),
             origin: system.dead_letter_queue.map(|origin| origin.topic),
             handle: system.receipt_handle.unwrap_or_default(),
             physical_offset: None,
@@ -99,6 +113,7 @@ impl Seen {
                 attempt: record.reconsume_times.cast_unsigned().wrapping_add(1),
                 store_ms: record.store_timestamp,
                 origin: text(name::RETRY_TOPIC).or_else(|| text(name::DLQ_ORIGIN_TOPIC)),
+                origin_id: text(name::ORIGIN_MESSAGE_ID).or_else(|| text(name::DLQ_ORIGIN_MESSAGE_ID)),
                 handle: String::new(),
                 physical_offset: Some(record.physical_offset),
             });
@@ -129,6 +144,7 @@ impl Seen {
         let read = &self.content;
         let parts = [
             ("id", read.mid == sent.mid),
+            ("original id", self.origin_id.as_ref().is_none_or(|id| *id == sent.mid)),
             ("body", read.body == sent.body),
             ("tag", read.tag == sent.tag),
             ("keys", read.keys == sent.keys),
@@ -136,6 +152,13 @@ impl Seen {
             ("trace context", read.trace_context == sent.trace_context),
             ("message group", read.message_group == sent.message_group),
             ("born time", read.born_ms == sent.born_ms),
+            ("priority", self.physical_offset.is_some() || read.priority == sent.priority),
+            (
+                "delivery time",
+                self.physical_offset.is_some()
+                    || !matches!(sent.timing, Timing::AtMs(_))
+                    || read.timing == sent.timing,
+            ),
             ("flag", self.physical_offset.is_none() || read.flag == sent.flag),
         ];
         parts.into_iter().find_map(|(part, is_equal)| (!is_equal).then_some(part))

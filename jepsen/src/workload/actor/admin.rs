@@ -40,6 +40,16 @@ impl Actor {
         self.rpc("BrokerAdmin/PutSubscriptionGroup", Retry::Unsafe, request).await
     }
 
+    pub(in crate::workload) async fn topic_info(&mut self) -> Step<Option<admin::TopicInfo>> {
+        let request = admin::ListTopicsRequest { group: self.broker_group(), ..Default::default() };
+        let response: admin::ListTopicsResponse =
+            self.rpc("BrokerAdmin/ListTopics", Retry::Safe, request).await?;
+        Ok(response
+            .topics
+            .into_iter()
+            .find(|topic| topic.namespace == self.namespace && topic.name == self.topic))
+    }
+
     pub(in crate::workload) async fn delete_topic(&mut self) -> Step {
         let (group, namespace, name) = self.names(&self.topic);
         self.rpc(

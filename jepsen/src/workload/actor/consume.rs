@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use mq_protocol::v2;
+use mq_protocol::cluster::{QueueMember, QueuePosition, SyncQueuesRequest, SyncQueuesResponse};
+use mq_protocol::{headers, v2};
 use mq_remoting::{Frame, request, response};
+use rand::Rng;
 use serde_json::json;
 
 use super::transport::{Call, decode, malformed};
@@ -170,21 +172,39 @@ impl Actor {
         };
         let (mut call, mut messages) = (Call::new("ReceiveMessage", Retry::Unsafe, &request), Vec::new());
         call.poll = receive.poll;
+        let language = self.pick(&["JAVA", "GO", "PYTHON", "RUST"]);
+        call.headers.push((headers::LANGUAGE, language.into()));
         let (began, changes) = (Instant::now(), self.context.cluster.timeline.changes());
         for bytes in self.grpc(call, &[]).await?.1 {
             if let Some(v2::receive_message_response::Content::Message(message)) =
                 decode::<v2::ReceiveMessageResponse>(bytes)?.content
             {
+                let is_gzip = message
+                    .system_properties
+                    .as_ref()
+                    .is_some_and(|system| system.body_encoding() == v2::Encoding::Gzip);
+                require!(
+                    !is_gzip || language != "RUST",
+                    "corrupt",
+                    "the official Rust client got a compressed body"
+                );
                 messages.push(Seen::from_grpc(message));
             }
         }
-        let (timeline, took) = (&self.context.cluster.timeline, began.elapsed());
-        let is_punctual =
-            took < receive.poll + SLOW && (took >= receive.poll * 9 / 10 || !messages.is_empty());
-        self.may_have_lost_deliveries |= !is_punctual || !timeline.is_calm() || timeline.changes() != changes;
+        self.may_have_lost_deliveries |= !self.count_poll(receive.poll, began, changes, &messages);
         let limit = self.context.setting("limits.receive_batch_max").unwrap_or(256) as usize;
         self.check_batch(&messages, receive.batch.min(limit), receive.filter)?;
         Ok(messages)
+    }
+
+    /// Returns whether a poll was punctual and met no fault. If so, an empty one uses up patience.
+    fn count_poll(&mut self, poll: Duration, began: Instant, changes: u64, messages: &[Seen]) -> bool {
+        let (timeline, took) = (&self.context.cluster.timeline, began.elapsed());
+        let is_punctual = took < poll + SLOW && (took >= poll * 9 / 10 || !messages.is_empty());
+        let is_regular = is_punctual && timeline.is_calm() && timeline.changes() == changes;
+        let spent = if is_regular { took } else { Duration::ZERO };
+        self.patience = self.patience.filter(|_| messages.is_empty()).map(|left| left.saturating_sub(spent));
+        is_regular
     }
 
     fn check_batch(&self, messages: &[Seen], limit: usize, filter: Filter) -> Step {
@@ -257,9 +277,23 @@ impl Actor {
             message_id: mid.to_owned(),
             ..Default::default()
         };
-        let response: v2::ChangeInvisibleDurationResponse =
-            self.rpc("ChangeInvisibleDuration", Retry::Unsafe, request).await?;
-        Ok(response.receipt_handle)
+        self.note(format_args!("{request:?}"));
+        // With a key, a repetition returns the same handle for as long as the delivery lasts.
+        let (key, mut handles) =
+            ((invisible == HOLD && self.coin()).then(|| self.random.random_range(1..=u64::MAX)), Vec::new());
+        for _ in 0..=usize::from(key.is_some()) {
+            let mut call = Call::new(
+                "ChangeInvisibleDuration",
+                if key.is_some() { Retry::Safe } else { Retry::Unsafe },
+                &request,
+            );
+            call.headers.extend(key.map(|key| (headers::CALL_KEY, key.to_string())));
+            let response: v2::ChangeInvisibleDurationResponse =
+                decode(self.grpc(call, &[]).await?.1.swap_remove(0))?;
+            handles.push(response.receipt_handle);
+        }
+        same("handle of a repeated change", handles.last(), handles.first())?;
+        Ok(handles.swap_remove(0))
     }
 
     /// Joins the consumer group over remoting, now and on every later connection to this broker group.
@@ -288,11 +322,13 @@ impl Actor {
     }
 
     pub(in crate::workload) async fn pull(&mut self, pull: Pull) -> Step<Pulled> {
+        let (began, changes) = (Instant::now(), self.context.cluster.timeline.changes());
         let pulled = if pull.remoting {
             self.pull_over_remoting(pull).await
         } else {
             self.pull_over_grpc(pull).await
         }?;
+        self.count_poll(pull.poll, began, changes, &pulled.messages);
         if pulled.moved {
             self.unless_rewound()?;
         }
@@ -339,11 +375,13 @@ impl Actor {
         let response = self.remoting(Retry::Safe, request, &empty).await?;
         let mut messages = Seen::from_remoting(&response.body, self.dialect).map_err(malformed)?;
         same("whether a pull found messages", response.code == response::SUCCESS, !messages.is_empty())?;
-        let end: u64 = response.number("maxOffset")?;
+        let range = response.number("minOffset")?..response.number("maxOffset")?;
+        // Retention can raise the start during a pull.
+        let range = if self.context.retention().is_some() { 0..range.end } else { range };
         require!(
-            messages.iter().all(|seen| seen.offset < end),
+            messages.iter().all(|seen| range.contains(&seen.offset)),
             "wrong-result",
-            "a pull has messages beyond its end {end}"
+            "a pull has messages outside {range:?}"
         );
         // A client checks tags itself, in case the broker does not have its subscription yet.
         messages
@@ -392,6 +430,22 @@ impl Actor {
             self.rpc("UpdateOffset", Retry::Unsafe, request).await
         };
         self.unless_rewound().and(result)
+    }
+
+    /// Commits and changes locks as the Rust pull consumer does.
+    pub(in crate::workload) async fn sync_queues(
+        &mut self,
+        commit: Option<QueuePosition>,
+        member: Option<QueueMember>,
+    ) -> Step<SyncQueuesResponse> {
+        let ((broker_group, namespace, topic), consumer_group) =
+            (self.names(&self.topic), self.group.clone());
+        let retry = if member.is_some() { Retry::Unsafe } else { Retry::Safe };
+        let (commits, subscribe) = (commit.into_iter().collect(), commit.is_none());
+        let request =
+            SyncQueuesRequest { broker_group, namespace, consumer_group, topic, commits, member, subscribe };
+        let response = self.rpc("QueueSharing/SyncQueues", retry, request).await;
+        self.unless_rewound().and(response)
     }
 
     /// Returns the group's stored offset.

@@ -30,6 +30,8 @@ use crate::rpc::wire::{Dialect, Draft, Link, Wire};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Unsuccessful polls between faults after which an actor is stuck. A count, unlike a deadline, suits a slow machine.
 const POLLS_MAX: u32 = 200;
+/// Covers the elections after a fault, during which polls find nothing.
+const LATENESS_MAX: Duration = Duration::from_secs(4);
 const TRANSCRIPT_LINES: usize = 1_000;
 
 pub(super) type Step<T = ()> = Result<T, Stop>;
@@ -46,6 +48,21 @@ pub(super) enum Stop {
     /// The state of the cluster is no longer known.
     #[error("{0}")]
     Abandoned(String),
+}
+
+impl Stop {
+    /// Combines the results of concurrent steps. An anomaly takes precedence.
+    pub(super) fn worst(results: impl IntoIterator<Item = Step>) -> Step {
+        results
+            .into_iter()
+            .filter_map(Result::err)
+            .min_by_key(|stop| matches!(stop, Self::Abandoned(_)))
+            .map_or(Ok(()), Err)
+    }
+
+    pub(super) fn ignore_abandoned(self) -> Step {
+        if matches!(self, Self::Abandoned(_)) { Ok(()) } else { Err(self) }
+    }
 }
 
 /// Ends the step with an anomaly unless the condition holds.
@@ -103,13 +120,18 @@ pub(super) struct Actor {
     pub accepts_rewinds: bool,
     /// Whether a receive may have leased messages that its response did not have.
     pub may_have_lost_deliveries: bool,
+    /// The requests after which it lets a fault pass, so that any state of a case can meet one.
+    pub pauses_after: Option<u32>,
+    /// For how much longer polls between faults may find nothing.
+    patience: Option<Duration>,
     /// The number of rewinds before the actor began.
     rewinds: usize,
     wire: Arc<Wire>,
-    /// Index of the broker and of the name server that it is connected to.
+    /// Indexes of the broker and of the name server that it is connected to.
     node: usize,
-    /// Connections to the client port and the API port.
-    channels: [Option<Channel>; 2],
+    name_server: usize,
+    /// Connections to the client port, the API port and the name server.
+    channels: [Option<Channel>; 3],
     /// Remoting connections by broker group, and then that to the name server.
     links: Vec<Link>,
     /// Id and next sequence number of the native producer.
@@ -136,7 +158,10 @@ impl Actor {
             may_have_lost_deliveries: false,
             rewinds: context.cluster.timeline.rewinds(),
             node: random.random_range(0..wire.clients.len()),
-            channels: [None, None],
+            name_server: random.random_range(0..context.cluster.names.len()),
+            channels: Default::default(),
+            pauses_after: None,
+            patience: None,
             links: (0..=wire.ports.len()).map(link).collect(),
             producer: (random.random_range(1..=u64::MAX), 1),
             polls: 0,
@@ -186,6 +211,11 @@ impl Actor {
 
     /// Pauses before the next poll for `what`, and reports it as stuck after too many.
     pub(super) async fn wait(&mut self, what: impl Display) -> Step {
+        require!(
+            self.patience != Some(Duration::ZERO),
+            "late",
+            "{what} is more than {LATENESS_MAX:?} overdue"
+        );
         self.polls += u32::from(self.context.cluster.timeline.is_calm());
         require!(
             self.polls < POLLS_MAX,
@@ -196,9 +226,14 @@ impl Actor {
         Ok(())
     }
 
+    /// Requires that polls find a message within `time`. Only the time that they spend waiting between faults counts.
+    pub(super) fn expect_within(&mut self, time: Duration) {
+        self.patience = Some(time + LATENESS_MAX);
+    }
+
     /// Restarts the count of [`Self::wait`].
     pub(super) fn progressed(&mut self) {
-        self.polls = 0;
+        (self.polls, self.patience) = (0, None);
     }
 
     /// Abandons the step if a restore or forced recovery has happened since the actor began.

@@ -4,14 +4,16 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use mq_protocol::cluster::AdminResult;
+use mq_protocol::v2::telemetry_command::Command;
 use mq_protocol::{headers, v2};
 use mq_remoting::{Frame, request, response};
 use prost::Message;
 use rand::Rng;
 use serde_json::json;
 
-use super::{Actor, POLL_INTERVAL, Step, Stop};
+use super::{Actor, POLL_INTERVAL, Step, Stop, require, same};
 use crate::rpc::remoting::classify;
 use crate::rpc::wire::{Link, grpc};
 use crate::rpc::{REQUEST_TIMEOUT, RequestError};
@@ -23,6 +25,10 @@ const RESULTS: [i32; 3] = [OK, 30_000, 40_401];
 const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Larger requests are left out of the trace.
 const TRACED_BYTES_MAX: usize = 16 << 10;
+
+/// Clients misread a temporary error of these requests, so they must get no response instead.
+const SILENT: [i32; 3] =
+    [request::QUERY_CONSUMER_OFFSET, request::GET_CONSUMER_LIST_BY_GROUP, request::CONSUMER_SEND_MSG_BACK];
 
 /// Whether a request may be repeated after an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,8 +96,26 @@ impl Actor {
         decode(self.grpc(Call::new(method, retry, &request), &[]).await?.1.swap_remove(0))
     }
 
+    /// Opens a telemetry stream with these settings, and returns the broker's first command.
+    pub(in crate::workload) async fn telemetry(&mut self, settings: v2::Settings) -> Step<Option<Command>> {
+        let request = v2::TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
+        let first =
+            self.grpc(Call::new("Telemetry", Retry::Safe, &request), &[0]).await?.1.into_iter().next();
+        Ok(first.map(decode::<v2::TelemetryCommand>).transpose()?.and_then(|first| first.command))
+    }
+
     /// Returns the code and the messages of a response that has a result or one of the `accepted` codes.
-    pub(super) async fn grpc(&mut self, mut call: Call, accepted: &[i32]) -> Step<(i32, Vec<Bytes>)> {
+    pub(super) fn grpc<'a>(
+        &'a mut self,
+        call: Call,
+        accepted: &'a [i32],
+    ) -> BoxFuture<'a, Step<(i32, Vec<Bytes>)>> {
+        // Boxed, because the future of every case would otherwise contain it many times, and take minutes to compile.
+        Box::pin(self.retry_grpc(call, accepted))
+    }
+
+    async fn retry_grpc(&mut self, mut call: Call, accepted: &[i32]) -> Step<(i32, Vec<Bytes>)> {
+        self.count_request().await;
         let (method, began) = (call.method, Instant::now());
         call.headers.push((headers::CLIENT_ID, self.id.clone()));
         if call.body.len() <= TRACED_BYTES_MAX {
@@ -122,14 +146,20 @@ impl Actor {
     }
 
     async fn grpc_once(&mut self, call: &Call) -> Result<Vec<Bytes>, RequestError> {
-        let (cluster, is_admin) = (&self.context.cluster, call.method.contains("Admin/"));
-        let _admission = cluster.timeline.admit(self.accepts_rewinds).await;
-        let channel = match &self.channels[usize::from(is_admin)] {
-            Some(channel) => channel.clone(),
-            None if is_admin => cluster.connectors.admin.connect(&cluster.brokers[self.node].1).await?,
-            None => cluster.connectors.user.connect(&cluster.clients[self.node].1).await?,
+        let cluster = &self.context.cluster;
+        let (port, connector, (_, address)) = match call.method.split_once('/') {
+            Some(("Registry" | "Kv", _)) => (2, &cluster.connectors.admin, &cluster.names[self.name_server]),
+            Some((service, _)) if service.ends_with("Admin") => {
+                (1, &cluster.connectors.admin, &cluster.brokers[self.node])
+            }
+            _ => (0, &cluster.connectors.user, &cluster.clients[self.node]),
         };
-        self.channels[usize::from(is_admin)] = Some(channel.clone());
+        let _admission = cluster.timeline.admit(self.accepts_rewinds).await;
+        let channel = match &self.channels[port] {
+            Some(channel) => channel.clone(),
+            None => connector.connect(address).await?,
+        };
+        self.channels[port] = Some(channel.clone());
         let prefix = if call.method.contains('/') {
             "raftmq.cluster.v1."
         } else {
@@ -140,12 +170,17 @@ impl Actor {
     }
 
     /// Returns a remoting response that is a success or has one of the `accepted` codes.
-    pub(in crate::workload) async fn remoting(
-        &mut self,
+    pub(in crate::workload) fn remoting<'a>(
+        &'a mut self,
         retry: Retry,
         request: Frame,
-        accepted: &[i32],
-    ) -> Step<Frame> {
+        accepted: &'a [i32],
+    ) -> BoxFuture<'a, Step<Frame>> {
+        Box::pin(self.retry_remoting(retry, request, accepted))
+    }
+
+    async fn retry_remoting(&mut self, retry: Retry, request: Frame, accepted: &[i32]) -> Step<Frame> {
+        self.count_request().await;
         let name = request::ALL.iter().find(|(code, _)| *code == request.code).map_or("", |(_, name)| name);
         let began = Instant::now();
         loop {
@@ -153,9 +188,26 @@ impl Actor {
             {
                 Ok(response) => match response.code {
                     // A pull without a leader finds nothing, and has the error in its remark.
-                    response::PULL_NOT_FOUND if !response.remark.is_empty() => classify(response),
+                    response::PULL_NOT_FOUND if !response.remark.is_empty() => {
+                        same(
+                            "next offset without a leader",
+                            response.text("nextBeginOffset")?,
+                            request.text("queueOffset")?,
+                        )?;
+                        classify(response)
+                    }
                     code if code == response::SUCCESS || accepted.contains(&code) => return Ok(response),
+                    // A fault can remove a member until its next heartbeat, with which the new connection begins.
+                    response::SUBSCRIPTION_NOT_EXIST if self.context.cluster.timeline.changes() > 0 => {
+                        classify(response).into_definite()
+                    }
                     response::SYSTEM_ERROR | response::SYSTEM_BUSY | response::SERVICE_NOT_AVAILABLE => {
+                        require!(
+                            !SILENT.contains(&request.code),
+                            "unexpected-response",
+                            "{name} got the error {}",
+                            response.remark
+                        );
                         classify(response)
                     }
                     code => {
@@ -186,7 +238,7 @@ impl Actor {
         let link = match requests[0].code {
             request::PUT_KV_CONFIG..=request::GET_BROKER_CLUSTER_INFO | request::GET_KVLIST_BY_NAMESPACE => {
                 let link = &mut self.links[self.wire.ports.len()];
-                link.use_address(&cluster.names[self.node].1);
+                link.use_address(&cluster.names[self.name_server].1);
                 link
             }
             _ => self.link(),
@@ -213,9 +265,28 @@ impl Actor {
 
     /// Closes all connections and chooses a broker.
     pub(in crate::workload) fn reconnect(&mut self) {
-        self.channels = [None, None];
+        self.channels = Default::default();
+        self.name_server = self.random.random_range(0..self.context.cluster.names.len());
         self.links.iter_mut().for_each(Link::close);
         self.node = self.random.random_range(0..self.wire.clients.len());
+    }
+
+    pub(in crate::workload) fn name_server(&self) -> usize {
+        self.name_server
+    }
+
+    /// Applies until a request fails.
+    pub(in crate::workload) fn use_name_server(&mut self, index: usize) {
+        (self.name_server, self.channels[2]) = (index, None);
+    }
+
+    async fn count_request(&mut self) {
+        if self.pauses_after == Some(0) && self.context.cluster.timeline.expects_faults() {
+            self.note("waiting for a fault");
+            self.context.cluster.timeline.await_faults(1).await;
+            self.reconnect();
+        }
+        self.pauses_after = self.pauses_after.and_then(|requests| requests.checked_sub(1));
     }
 
     async fn back_off(&mut self, request: &str, error: RequestError, retry: Retry, began: Instant) -> Step {

@@ -131,6 +131,12 @@ impl Walk<'_> {
         for draft in drafts.iter_mut().filter(|_| self.is_ordered) {
             draft.message_group = Some(self.c.pick(&["a", "b", "c"]).into());
         }
+        if count == 1 && self.c.coin() {
+            let offset = self.c.store_committed(queue, &mut drafts[0]).await?;
+            self.sent.push(drafts[0].mid.clone());
+            self.add(drafts.remove(0), queue, offset);
+            return Ok(());
+        }
         let receipts = self.c.store(sender, queue, &mut drafts).await?;
         for (draft, receipt) in drafts.into_iter().zip(receipts) {
             self.sent.push(draft.mid.clone());

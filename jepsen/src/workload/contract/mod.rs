@@ -4,9 +4,12 @@
 //! the next. Cases wait for faults between their steps, so that their state must survive those.
 
 mod deliveries;
+mod failover;
+mod groups;
 mod leases;
 mod members;
 mod model;
+mod names;
 mod offsets;
 mod pending;
 mod producing;
@@ -14,6 +17,7 @@ mod reading;
 mod retention;
 mod retries;
 mod topics;
+mod volume;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +34,7 @@ use crate::generator::pause;
 /// Attempts on the healed cluster for a case that has never reached its end.
 const FINAL_ATTEMPTS: usize = 4;
 /// A case counts as this many sends for `--rate`.
-const SENDS_PER_CASE: u32 = 4;
+const SENDS_PER_CASE: u32 = 3;
 
 pub(super) const WORKLOAD: Workload = Workload {
     settings: &[
@@ -42,13 +46,13 @@ pub(super) const WORKLOAD: Workload = Workload {
         "consume.renew_step_ms=6000",
         "consume.renew_ahead_ms=3000",
         "consume.client_silence_ms=4000",
+        "consume.renew_ms_max=16000",
+        "consume.unwanted_retry_ms=2000",
     ],
 
-    ..Workload::new(
-        "contract",
-        "Compare each documented behavior of both protocols with an exact model",
-        |_| Box::new(Contract::default()),
-    )
+    ..Workload::new("contract", "Compare the responses of both protocols with an exact model", |_| {
+        Box::new(Contract::default())
+    })
 };
 
 /// A condition on the run.
@@ -60,6 +64,10 @@ enum Need {
     Purged,
     /// No clock steps.
     RealTime,
+    /// The run sets segments of 16 MiB or more.
+    LargeSegments,
+    /// The case has not passed yet.
+    Once,
 }
 
 #[derive(Clone, Copy)]
@@ -88,23 +96,44 @@ const CASES: &[Case] = cases![
     deliveries::unordered [Kept],
     deliveries::ordered [Kept],
     leases::expiry [Kept],
+    leases::lasting_leases [Kept],
     leases::renewal [Kept],
+    leases::renewal_limit [Kept, Once],
     offsets::commits [Kept],
     offsets::resets [Kept],
     offsets::time_search [Kept],
     offsets::queue_sharing [Kept],
     retries::send_backs [Kept, RealTime],
     retries::orderly_retries [Kept, RealTime],
+    retries::delay_levels [Kept, RealTime],
     members::rebalancing [],
     members::locks [],
+    members::notices [],
+    members::handover [Kept],
+    members::sessions [],
     pending::delays [Kept, RealTime],
     pending::transactions [Kept],
     pending::transaction_checks [Kept, RealTime],
+    pending::check_rotation [Kept],
     topics::resizing [Kept],
     topics::permissions [Kept],
     topics::deletion [Kept],
     topics::subscriptions [Kept],
-    topics::name_server_settings [],
+    topics::creation [Kept],
+    groups::group_settings [],
+    groups::queue_order [Kept],
+    groups::unwanted_retries [Kept],
+    groups::protocol_change [Kept],
+    groups::broadcasts [Kept],
+    names::routes [],
+    names::remoting_settings [],
+    names::revisions [],
+    failover::fresh_reads [Kept],
+    failover::connection_retries [Kept],
+    failover::idle_consumers [Kept],
+    volume::simultaneous_delays [Kept, RealTime, Once],
+    volume::blocked_message_group [Kept, Once],
+    volume::deep_backlog [Kept, LargeSegments, Once],
     retention::pinned_messages [Purged, RealTime],
     retention::skipped_messages [Purged],
 ];
@@ -122,13 +151,13 @@ struct CaseRunner {
 
 impl CaseRunner {
     fn actor(&mut self) -> Actor {
-        self.runs += 1;
-        let mut actor = Actor::new(&self.context, &format!("{}-{}", self.case.name, self.runs));
+        let mut actor = Actor::new(&self.context, &format!("{}-{}", self.case.name, self.runs + 1));
         actor.at = actor.random.random_range(0..self.context.cluster.lasting_groups());
         actor
     }
 
     async fn run(&mut self, mut actor: Actor) {
+        self.runs += 1;
         match (self.case.run)(&mut actor).await {
             Ok(()) => self.passed += 1,
             Err(Stop::Abandoned(reason)) => self.abandoned = reason,
@@ -139,6 +168,8 @@ impl CaseRunner {
         }
         // Some topics stay, so that the comparison of the replicas covers their state.
         if !self.is_violated && !self.runs.is_power_of_two() {
+            actor.pauses_after = None;
+            actor.progressed();
             let _ = actor.delete_topic().await;
         }
     }
@@ -163,8 +194,9 @@ impl Worker for CaseRunner {
         let mut actor = self.actor();
         let mean =
             Duration::from_secs(CASES.len() as u64) * SENDS_PER_CASE / self.context.settings.rate.max(1);
-        tokio::time::sleep(pause(&mut actor.random, mean).min(mean)).await;
-        if !self.is_violated {
+        tokio::time::sleep(pause(&mut actor.random, mean).clamp(mean / 20, mean)).await;
+        actor.pauses_after = actor.coin().then(|| actor.random.random_range(3..20));
+        if !self.is_violated && (self.passed == 0 || !self.case.needs.contains(&Need::Once)) {
             self.run(actor).await;
         }
     }
@@ -204,6 +236,8 @@ impl Driver for Contract {
             Need::Kept => context.retention().is_none(),
             Need::Purged => context.retention().is_some(),
             Need::RealTime => !context.settings.cluster.clocks,
+            Need::LargeSegments => context.setting("log.segment_size") >= Some(16 << 20),
+            Need::Once => true,
         };
         let cases = CASES.iter().filter(|case| case.needs.iter().all(is_met));
         self.runners = Workers::start(cases.map(|case| CaseRunner {

@@ -2,24 +2,26 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use mq_protocol::cluster::explanation::State;
 use mq_protocol::v2::QueryOffsetPolicy;
 use rand::Rng;
 
+use super::pending::{UNCHECKED, end};
 use crate::body;
 use crate::rpc::wire::{Draft, Seen};
 use crate::workload::actor::{Actor, OK, Pull, Receipt, Receive, Sender, Step, Stop, require, same};
 
-/// The number of fault starts and ends, and the broker group's term.
+/// The number of fault starts and ends, the broker group's term, and whether the actor's pause is still to come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Conditions(u64, u64);
+pub(super) struct Conditions(u64, u64, bool);
 
 pub(super) fn mids(messages: &[Seen]) -> Vec<String> {
     messages.iter().map(|seen| seen.mid().to_owned()).collect()
 }
 
 impl Actor {
-    /// Usually lets a fault pass. Now and then it waits for two, so that a checkpoint precedes the second.
+    /// Usually lets a fault or two pass.
     pub(super) async fn interlude(&mut self) {
         self.reconnect();
         let faults = self.pick(&[0, 1, 1, 1, 2]);
@@ -29,9 +31,11 @@ impl Actor {
 
     /// Returns `None` during a fault or an election.
     pub(super) async fn conditions(&self) -> Option<Conditions> {
-        let term = self.context.observer.leader_of_group(&self.broker_group()).await?.group.term;
+        let term = self.context.observer.leader_of_group(&self.broker_group()).boxed().await?.group.term;
         let timeline = &self.context.cluster.timeline;
-        timeline.is_calm().then(|| Conditions(timeline.changes(), term))
+        timeline.is_calm().then(|| {
+            Conditions(timeline.changes(), term, self.pauses_after.is_some() && timeline.expects_faults())
+        })
     }
 
     /// Returns whether there has been no fault and no election since `before`.
@@ -41,7 +45,9 @@ impl Actor {
 
     pub(super) fn draft(&mut self) -> Draft {
         let mid = format!("m{:012x}", self.random.random::<u64>() >> 16);
-        Draft::varied(&mid, body::encode(&mid, self.random.random_range(0..300)))
+        // A few bodies exceed the broker's read-ahead.
+        let size = if self.random.random_ratio(1, 25) { 3_500..6_000 } else { 0..300 };
+        Draft::varied(&mid, body::encode(&mid, self.random.random_range(size)))
     }
 
     pub(super) fn drafts(&mut self, count: usize) -> Vec<Draft> {
@@ -85,6 +91,14 @@ impl Actor {
         let (sender, mut drafts) = (self.sender(count, false), self.drafts(count));
         self.store(sender, queue, &mut drafts).await?;
         Ok(drafts.into_iter().map(|draft| draft.mid).collect())
+    }
+
+    /// Stores a message through a transaction, so that its queue has a pointer to it. Returns its offset.
+    pub(super) async fn store_committed(&mut self, queue: u32, draft: &mut Draft) -> Step<u64> {
+        draft.timing = UNCHECKED;
+        let receipt = self.hold(Sender::Remoting, queue, draft).await?;
+        end(self, &draft.mid, &receipt, true).await?;
+        Ok(self.enqueue(queue, draft))
     }
 
     /// Sends a message whose offset is not known yet.

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use mq_protocol::cluster::{
-    PutSubscriptionGroupRequest, QueuePosition, SyncQueuesRequest, SyncQueuesResponse,
-};
+use mq_protocol::cluster::{PutSubscriptionGroupRequest, QueuePosition};
 use mq_protocol::v2::{MessageType, QueryOffsetPolicy};
 use mq_remoting::{Frame, request, response};
 use rand::Rng;
@@ -166,6 +164,7 @@ pub(super) async fn time_search(c: &mut Actor) -> Step {
     for queue in [0, 1] {
         times.push(Vec::from_iter(reader.expect_queue(queue).await?.iter().map(|seen| seen.store_ms)));
     }
+    require!(times.iter().all(|times| times.is_sorted()), "order", "the store times are {times:?}");
     c.interlude().await;
     let earliest = c.remoting(Retry::Safe, c.request(request::GET_EARLIEST_MSG_STORETIME, 1), &[]).await?;
     same("earliest store time", earliest.number("timestamp")?, times[1][0])?;
@@ -216,18 +215,12 @@ pub(super) async fn queue_sharing(c: &mut Actor) -> Step {
     Ok(())
 }
 
+/// Raises the offset of queue 1 with a commit that is safe to repeat.
+pub(super) async fn raise_shared(c: &mut Actor, offset: u64) -> Step {
+    let position = sync(c, None).await?;
+    same("offset after a commit", sync(c, Some(QueuePosition { offset, ..position })).await?.offset, offset)
+}
+
 async fn sync(c: &mut Actor, commit: Option<QueuePosition>) -> Step<QueuePosition> {
-    let ((broker_group, namespace, topic), consumer_group) = (c.names(&c.topic), c.group.clone());
-    let (commits, subscribe) = (commit.into_iter().collect(), commit.is_none());
-    let request = SyncQueuesRequest {
-        broker_group,
-        namespace,
-        consumer_group,
-        topic,
-        commits,
-        member: None,
-        subscribe,
-    };
-    let response: SyncQueuesResponse = c.rpc("QueueSharing/SyncQueues", Retry::Safe, request).await?;
-    c.unless_rewound().map(|()| response.positions.get(1).copied().unwrap_or_default())
+    Ok(c.sync_queues(commit, None).await?.positions.get(1).copied().unwrap_or_default())
 }

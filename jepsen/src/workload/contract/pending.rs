@@ -8,6 +8,7 @@ use mq_protocol::v2::{self, MessageType, TransactionResolution};
 use mq_remoting::{Frame, request};
 use mq_runtime::clock::SystemClock;
 use rand::Rng;
+use rand::seq::SliceRandom as _;
 
 use crate::rpc::pending::CheckStream;
 use crate::rpc::wire::producer::{end_request, heartbeat};
@@ -68,12 +69,26 @@ pub(super) async fn delays(c: &mut Actor) -> Step {
     let mut pending = BTreeMap::new();
     for ms in [c.pick(&[5_000, 5_000, 12_000]), c.random.random_range(1..5_000), 1_000, 0] {
         let (draft, receipt, earliest) = delay(c, 1, ms).await?;
-        pending.insert(draft.mid, (receipt, earliest));
+        pending
+            .insert(draft.mid, (receipt, earliest, SystemClock::wall_now_ms() + ms.next_multiple_of(1_000)));
+    }
+    // Messages of one log entry, in any order of their due times. One is due before those of other cases.
+    let mut times = [c.random.random_range(50..400), 2_000, 3_000].map(|ms| SystemClock::wall_now_ms() + ms);
+    times.shuffle(&mut c.random);
+    let (sender, mut batch) = (
+        Sender::Native(c.sequence(times.len())),
+        times.map(|due| Draft { timing: Timing::AtMs(due), ..c.draft() }),
+    );
+    let receipts = c.send(sender, 1, &mut batch).await?;
+    for ((draft, receipt), due) in batch.into_iter().zip(receipts).zip(times) {
+        pending.insert(draft.mid.clone(), (receipt, due, due));
+        c.notes.lock().sent.insert(draft.mid.clone(), draft);
     }
     let mut pull = Pull { poll: Duration::from_secs(1), ..c.any_pull(1) };
-    while !pending.is_empty() {
+    while let Some(next) = pending.values().map(|(.., latest)| *latest).min() {
+        c.expect_within(Duration::from_millis(next.saturating_sub(SystemClock::wall_now_ms())));
         for seen in c.read(pull, pull.offset + 1).await? {
-            let Some((receipt, earliest)) = pending.remove(seen.mid()) else {
+            let Some((receipt, earliest, _)) = pending.remove(seen.mid()) else {
                 return Err(Stop::Violation(
                     "unexpected-delivery",
                     format!("{} is recalled, not due or visible twice", seen.mid()),
@@ -137,6 +152,13 @@ pub(super) async fn transactions(c: &mut Actor) -> Step {
             }
         } else {
             same("result of a retry", &c.hold(sender, 1, &mut draft).await?, &receipt)?;
+            let undecided = v2::EndTransactionRequest {
+                topic: c.resource(&c.topic),
+                message_id: draft.mid.clone(),
+                transaction_id: receipt.handle.clone(),
+                ..Default::default()
+            };
+            c.rpc::<()>("EndTransaction", Retry::Safe, undecided).await?;
         }
         Step::Ok((draft, receipt, c.pick(&[true, true, false])))
     });
@@ -144,7 +166,12 @@ pub(super) async fn transactions(c: &mut Actor) -> Step {
     c.interlude().await;
     c.expect_bounds(1).await?;
     for (draft, receipt, commit) in &halves {
-        end(c, &draft.mid, receipt, *commit).await?;
+        // Both requests can share a log entry.
+        let [mut first, mut second] = [c.fork(), c.fork()];
+        tokio::try_join!(
+            end(&mut first, &draft.mid, receipt, *commit),
+            end(&mut second, &draft.mid, receipt, *commit)
+        )?;
         if *commit {
             c.enqueue(1, draft);
         }
@@ -243,7 +270,8 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
     }
     c.unless_rewound()?;
     let is_exact = c.is_undisturbed(before).await;
-    require!(checks <= checks_max, "over-limit", "{checks} checks; the limit is {checks_max}");
+    // A leader sends a check before it replicates the count.
+    require!(checks <= checks_max || !is_exact, "over-limit", "{checks} checks; the limit is {checks_max}");
     require!(checks > 0 || !is_exact, "unchecked", "{} expired without a check", ignored.mid);
     if is_exact || c.explain(&resolved.mid).await?.state() != State::TransactionExpired {
         c.enqueue(0, &resolved);
@@ -253,4 +281,34 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
         result => rejected("the commit of an expired transaction", result, &[ENDED])?,
     }
     c.expect_queue(0).await.map(drop)
+}
+
+/// The producers of a transaction take turns with its checks, and those of another topic or producer group get none.
+pub(super) async fn check_rotation(c: &mut Actor) -> Step {
+    c.create(MessageType::Transaction, 1).await?;
+    let (remoting, before) = (c.coin(), c.conditions().await);
+    let mut producers =
+        [c.fork(), c.fork(), c.fork_topic(c.context.settings.workload.topic())].map(|c| (c, None, 0));
+    for (producer, stream, _) in &mut producers {
+        producer.reconnect();
+        next_check(producer, remoting, stream).await?;
+    }
+    let mut draft = Draft { timing: Timing::Half(None), ..c.draft() };
+    producers[0].0.hold(if remoting { Sender::Remoting } else { Sender::Official }, 0, &mut draft).await?;
+    while c.explain(&draft.mid).await?.state() == State::TransactionOpen {
+        for (producer, stream, checks) in &mut producers {
+            while next_check(producer, remoting, stream).await?.is_some() {
+                *checks += 1;
+            }
+        }
+        c.wait(format!("the expiry of transaction {}", draft.mid)).await?;
+    }
+    let [sender, other, stranger] = producers.map(|(.., checks)| checks);
+    same("checks of a stranger", stranger, 0)?;
+    require!(
+        sender.min(other) > 0 || !c.is_undisturbed(before).await,
+        "unchecked",
+        "the sender got {sender} checks and another producer {other}"
+    );
+    Ok(())
 }

@@ -1,11 +1,13 @@
 //! Cases for `docs/guides/producing.md`, and for sending in `docs/guides/remoting.md`.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use mq_protocol::cluster::PutTopicRequest;
 use mq_protocol::headers::ProducerSequence;
 use mq_protocol::v2::{self, MessageType};
 use mq_remoting::Frame;
-use mq_remoting::response::{INVALID_PARAMETER, MESSAGE_ILLEGAL, SUCCESS};
+use mq_remoting::response::{MESSAGE_ILLEGAL, SUCCESS};
 
 use super::model::mids;
 use crate::rpc::wire::{Draft, Timing};
@@ -43,14 +45,28 @@ pub(super) async fn pipelining(c: &mut Actor) -> Step {
     c.create(MessageType::Normal, 2).await?;
     let (mut requests, mut expected) = (Vec::new(), Vec::new());
     let (mut drafts, total) = (c.drafts(1), c.pick(&[12, 60]));
+    // Large sends exceed what the broker combines into one request.
+    let padding = if c.context.setting("log.frame_limit").is_none_or(|limit| limit >= 512 << 10) {
+        c.pick(&[0, 40_000])
+    } else {
+        0
+    };
     for index in 0..total {
         // Otherwise the application sends the same message again.
         if c.pick(&[true, true, true, false]) {
             let count = c.pick(&[1, 1, 3]);
-            drafts = c.drafts(count).into_iter().map(|draft| Draft { born_ms: 1, ..draft }).collect();
+            drafts = c
+                .drafts(count)
+                .into_iter()
+                .map(|draft| Draft {
+                    born_ms: 1,
+                    body: [&draft.body[..], &vec![0; padding]].concat().into(),
+                    ..draft
+                })
+                .collect();
         }
         let (queue, short_header, one_way) =
-            (c.pick(&[0, 1]), c.coin(), index > 0 && c.pick(&[true, false, false, false, false]));
+            (c.pick(&[0, 1, 1, 1]), c.coin(), index > 0 && c.pick(&[true, false, false, false, false]));
         requests.push(Frame { one_way, ..Draft::to_remoting(&drafts, &c.topic, queue, short_header) });
         expected.push((queue, Vec::from_iter(drafts.iter().map(|draft| c.enqueue(queue, draft)))));
     }
@@ -117,13 +133,20 @@ pub(super) async fn deduplication(c: &mut Actor) -> Step {
     c.fork().store(Sender::Official, 0, &mut [original.clone()]).await?;
     for _ in 0..2 {
         c.store(Sender::Remoting, 0, &mut [original.clone()]).await?;
-        c.fork().store(Sender::Remoting, 0, &mut [original.clone()]).await?;
+        c.fork().store(Sender::Remoting, 0, &mut [original.clone(), original.clone()]).await?;
     }
     c.expect_bounds(0).await?;
+    // The topic is new, first by its name and then by its deletion.
     c.topic += "-other";
-    c.create(MessageType::Normal, 1).await?;
-    c.store(Sender::Official, 0, &mut [original]).await?;
-    c.expect_bounds(0).await
+    c.never_retries = true;
+    for _ in 0..2 {
+        c.create(MessageType::Normal, 1).await?;
+        c.store(Sender::Official, 0, &mut [original.clone()]).await?;
+        c.expect_bounds(0).await?;
+        c.delete_topic().await?;
+        c.notes.lock().queues.clear();
+    }
+    Ok(())
 }
 
 /// The configured limits apply exactly, and a rejected request stores nothing.
@@ -137,7 +160,7 @@ pub(super) async fn limits(c: &mut Actor) -> Step {
     for excess in [0, 1] {
         let mut bare =
             || Draft { tag: None, keys: Vec::new(), trace_context: None, codec: None, ..c.draft() };
-        let many = (0..count_max + excess).map(|index| (format!("p{index}"), "v".to_owned())).collect();
+        let many = (0..count_max + excess).map(|index| (format!("p{index:x}"), "v".to_owned())).collect();
         let long = [("p".to_owned(), "v".repeat(bytes_max - 1 + excess))].into();
         let mut drafts = vec![Draft { properties: many, ..bare() }, Draft { properties: long, ..bare() }];
         drafts.push(Draft { body: vec![1; 1 - excess].into(), ..bare() });
@@ -162,7 +185,7 @@ pub(super) async fn limits(c: &mut Actor) -> Step {
     rejected(
         "a delay beyond the limit",
         c.send(Sender::Remoting, 0, &mut delayed).await,
-        &[MESSAGE_ILLEGAL, INVALID_PARAMETER],
+        &[MESSAGE_ILLEGAL],
     )?;
     let mut batch =
         [c.draft(), Draft { timing: c.pick(&[Timing::Level(1), Timing::Half(None)]), ..c.draft() }];
@@ -170,6 +193,12 @@ pub(super) async fn limits(c: &mut Actor) -> Step {
         "a batch with a pending message",
         c.send(Sender::Remoting, 0, &mut batch).await,
         &[MESSAGE_ILLEGAL],
+    )?;
+    let mut oversized = vec![Draft { mid: "many".into(), body: vec![1].into(), ..Draft::default() }; 1_025];
+    rejected(
+        "a request of 1,025 messages",
+        c.send(Sender::Official, 0, &mut oversized).await,
+        &[40_000, 41_300],
     )?;
     let mut fifo = [Draft { message_group: Some("a".into()), ..c.draft() }];
     rejected("a message of another type", c.send(Sender::Official, 0, &mut fifo).await, &[40_014])?;
@@ -191,19 +220,28 @@ pub(super) async fn limits(c: &mut Actor) -> Step {
     Ok(())
 }
 
-/// Among waiting messages, higher priorities come first.
+/// Among waiting messages, higher priorities come first. They keep their level when the number of queues changes.
 pub(super) async fn priorities(c: &mut Actor) -> Step {
     c.create(MessageType::Priority, 3).await?;
-    let mut sent = Vec::new();
-    for _ in 0..6 {
-        let mut draft = Draft { priority: Some(c.pick(&[0, 1, 2, 7])), ..c.draft() };
-        c.hold(Sender::Official, 0, &mut draft).await?;
-        sent.push(draft.mid);
+    let mut levels = BTreeMap::new();
+    for write_queues in [3, c.pick(&[2, 3, 5])] {
+        c.put_topic(
+            PutTopicRequest { queues: Some(write_queues.max(3)), ..Default::default() },
+            Some(write_queues),
+        )
+        .await?;
+        for _ in 0..4 {
+            let priority: u32 = c.pick(&[0, 1, 2, 3, 7]);
+            let mut draft = Draft { priority: Some(priority.cast_signed()), ..c.draft() };
+            c.hold(Sender::Official, 0, &mut draft).await?;
+            levels.insert(draft.mid, priority.min(write_queues - 1));
+        }
     }
+    let sent = Vec::from_iter(levels.keys().cloned());
     c.interlude().await;
     let receive = Receive { batch: c.pick(&[1, 2, 32]), ..Receive::default() };
     let received = mids(&c.expect_received(&receive, &sent).await?);
-    let levels = Vec::from_iter(received.iter().map(|mid| c.sent(mid).priority.min(Some(2))));
+    let levels = Vec::from_iter(received.iter().map(|mid| levels[mid]));
     require!(levels.iter().rev().is_sorted(), "order", "priorities were delivered in the order {levels:?}");
     Ok(())
 }

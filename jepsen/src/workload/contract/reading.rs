@@ -64,7 +64,7 @@ pub(super) async fn filters(c: &mut Actor) -> Step {
 pub(super) async fn large_responses(c: &mut Actor) -> Step {
     c.create(MessageType::Normal, 1).await?;
     let limit = |key| c.context.setting(key).map_or(usize::MAX, |limit| limit as usize);
-    let largest = limit("limits.body_bytes_max").min(limit("log.frame_limit") / 2).min(1 << 20);
+    let largest = limit("limits.body_bytes_max").min(limit("log.frame_limit") / 2).min(4 << 20);
     let small = largest.min(60_000);
     let (size, codec) = c.pick(&[
         (small, None),
@@ -73,7 +73,8 @@ pub(super) async fn large_responses(c: &mut Actor) -> Step {
         (1 << 20, Some(Codec::Zstd)),
         (largest, None),
     ]);
-    for fill in 0..6 {
+    c.append(0, 1).await?;
+    for fill in 0..if size > 1 << 20 { 2 } else { 6 } {
         let (sender, draft) =
             (c.sender(1, true), Draft { body: vec![fill; size].into(), codec, ..c.draft() });
         c.store(sender, 0, &mut [draft]).await?;
@@ -139,6 +140,7 @@ pub(super) async fn long_polls(c: &mut Actor) -> Step {
     let pull = Pull { poll: LONG_POLL, ..c.any_pull(queue) };
     let receive = Receive { poll: LONG_POLL, ..Receive::default() };
     let (before, polled) = (c.conditions().await, tokio::sync::Notify::new());
+    let began = Instant::now();
     let polls = async {
         let results = tokio::try_join!(puller.pull(pull), receiver.receive(&receive));
         polled.notify_one();
@@ -160,6 +162,11 @@ pub(super) async fn long_polls(c: &mut Actor) -> Step {
     };
     let ((pulled, received), sent) = tokio::try_join!(polls, send)?;
     if pulled.messages.is_empty() || received.is_empty() {
+        require!(
+            began.elapsed() > LONG_POLL / 2 || !c.is_undisturbed(before).await,
+            "early",
+            "a long poll ended without a message"
+        );
         return Err(Stop::Abandoned("a poll ended early".into()));
     }
     same("results of the polls", [mids(&pulled.messages), mids(&received)], [sent.clone(), sent])

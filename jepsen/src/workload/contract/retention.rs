@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mq_protocol::cluster::PutTopicRequest;
+use mq_protocol::cluster::{PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::v2::{MessageType, QueryOffsetPolicy};
 use mq_runtime::clock::SystemClock;
 
@@ -34,6 +34,12 @@ async fn outlive_retention(c: &mut Actor) -> Step {
     Ok(())
 }
 
+/// Abandons the case if retention has deleted `offset`, on which `result` depends.
+async fn unless_purged(c: &mut Actor, offset: u64, result: Step) -> Step {
+    let is_purged = c.search(0, QueryOffsetPolicy::Beginning, 0).await? > offset;
+    if is_purged { Err(Stop::Abandoned("retention overtook a consumer".into())) } else { result }
+}
+
 /// Reads the messages of `due`, each of which must be retained from the given time on.
 async fn expect_retained(c: &mut Actor, mut due: BTreeMap<String, u64>) -> Step {
     let mut pull = Pull { remoting: true, poll: Duration::from_secs(1), ..c.any_pull(0) };
@@ -59,10 +65,21 @@ async fn expect_retained(c: &mut Actor, mut due: BTreeMap<String, u64>) -> Step 
     Ok(())
 }
 
-/// Delayed messages, open transactions and scheduled retries outlive the segments that they were written to.
+/// Reads a message again and again, because its body must stay for as long as its queue entry does.
+async fn expect_lasting(c: &mut Actor, due: BTreeMap<String, u64>) -> Step {
+    let end = SystemClock::wall_now_ms() + 12_000;
+    while c.search(0, QueryOffsetPolicy::Beginning, 0).await? == 0 && SystemClock::wall_now_ms() < end {
+        expect_retained(c, due.clone()).await?;
+    }
+    Ok(())
+}
+
+/// Delayed messages, open transactions, dead letters and scheduled retries outlive the segments that they were written to.
 pub(super) async fn pinned_messages(c: &mut Actor) -> Step {
     let [mut delayed, mut committed] =
         ["delay", "txn"].map(|suffix| c.fork_topic(format!("{}-{suffix}", c.topic)));
+    c.pauses_after = None;
+    let mut dying = c.fork_topic(format!("{}-dead", c.topic)).fork_group("dead");
     let delays = async {
         delayed.create(MessageType::Delay, 1).await?;
         let mut due = BTreeMap::new();
@@ -81,13 +98,7 @@ pub(super) async fn pinned_messages(c: &mut Actor) -> Step {
         c.interlude().await;
         let due = BTreeMap::from([(half.mid.clone(), SystemClock::wall_now_ms())]);
         end(c, &half.mid, &receipt, true).await?;
-        // The body must stay for as long as the queue entry does.
-        while c.search(0, QueryOffsetPolicy::Beginning, 0).await? == 0
-            && due[&half.mid] + 8_000 > SystemClock::wall_now_ms()
-        {
-            expect_retained(c, due.clone()).await?;
-        }
-        Ok(())
+        expect_lasting(c, due).await
     };
     let retry = async {
         c.create(MessageType::Normal, 1).await?;
@@ -95,16 +106,33 @@ pub(super) async fn pinned_messages(c: &mut Actor) -> Step {
         c.append(0, 1).await?;
         let Some(seen) = c.pull(Pull { remoting: true, batch: 1, ..Pull::default() }).await?.messages.pop()
         else {
-            return Ok(());
+            return Err(Stop::Abandoned("a pull found nothing".into()));
         };
         let due = [(seen.mid().to_owned(), SystemClock::wall_now_ms() + 29_000)];
-        c.send_back(&seen, 4, 16).await?;
+        if let Err(stop) = c.send_back(&seen, 4, 16).await {
+            return unless_purged(c, 0, Err(stop)).await;
+        }
         expect_retained(&mut c.fork_topic(c.retry_topic()), due.into()).await
     };
-    let results = <[Step; 3]>::from(tokio::join!(delays, transaction, retry));
-    let stop =
-        results.into_iter().filter_map(Result::err).min_by_key(|stop| matches!(stop, Stop::Abandoned(_)));
-    stop.map_or(Ok(()), Err)
+    let letter = async {
+        let c = &mut dying;
+        c.create(MessageType::Normal, 1).await?;
+        c.put_group(PutSubscriptionGroupRequest { max_attempts: Some(1), ..Default::default() }).await?;
+        c.append(0, 1).await?;
+        let Some(seen) = c.receive(&Receive::default()).await?.pop() else {
+            return Err(Stop::Abandoned("a receive found nothing".into()));
+        };
+        // The dead letter is in a later segment than its body.
+        tokio::time::sleep(c.context.retention().unwrap_or_default() / 2).await;
+        let due = BTreeMap::from([(seen.mid().to_owned(), SystemClock::wall_now_ms())]);
+        let nacked = c.change_invisible(seen.mid(), &seen.handle, Duration::ZERO).await;
+        while c.dead_letters().await?.is_empty() {
+            unless_purged(c, 0, nacked.clone().map(drop)).await?;
+            c.wait("a dead letter").await?;
+        }
+        expect_lasting(&mut c.fork_topic(format!("%DLQ%{}", c.group)), due).await
+    };
+    Stop::worst(<[Step; 4]>::from(tokio::join!(delays, transaction, retry, letter)))
 }
 
 /// Retention counts exactly the unacknowledged messages of each subscription, and its queues continue after them.
@@ -116,10 +144,8 @@ pub(super) async fn skipped_messages(c: &mut Actor) -> Step {
     c.append(0, 6).await?;
     let held = c.receive(&Receive { batch: 4, ..Receive::default() }).await?;
     let acked = held.get(1..3).ok_or_else(|| Stop::Abandoned("a receive was incomplete".into()))?;
-    c.ack_all(acked).await?;
-    if c.search(0, QueryOffsetPolicy::Beginning, 0).await? > 0 {
-        return Err(Stop::Abandoned("retention overtook an ack".into()));
-    }
+    let result = c.ack_all(acked).await;
+    unless_purged(c, 0, result).await?;
     c.put_topic(PutTopicRequest { queues: Some(2), ..Default::default() }, Some(2)).await?;
     c.append(1, 3).await?;
     outlive_retention(c).await?;
@@ -145,5 +171,5 @@ pub(super) async fn skipped_messages(c: &mut Actor) -> Step {
         c.consume(&added).await
     };
     let result = resumed.await;
-    if c.search(0, QueryOffsetPolicy::Beginning, 0).await? > 6 { Ok(()) } else { result }
+    unless_purged(c, 6, result).await
 }

@@ -1,17 +1,20 @@
-//! Cases for `docs/operations/topics.md` and `docs/guides/subscriptions.md`, and for what the name servers tell clients.
+//! Cases for `docs/operations/topics.md` and `docs/guides/subscriptions.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mq_protocol::cluster::{EndSubscriptionRequest, PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::v2::{self, MessageType, Permission};
-use mq_remoting::response::{NO_PERMISSION, QUERY_NOT_FOUND, TOPIC_NOT_EXIST};
-use mq_remoting::{Frame, request};
-use serde_json::{Value, json};
+use mq_remoting::request;
+use mq_remoting::response::{NO_PERMISSION, TOPIC_NOT_EXIST};
+use rand::seq::SliceRandom as _;
+use serde_json::Value;
 
 use super::pending::{UNCHECKED, end};
 use crate::rpc::wire::{Draft, Timing};
-use crate::workload::actor::{Actor, Member, Pull, Receive, Retry, Sender, Step, Stop, rejected, same};
+use crate::workload::actor::{
+    Actor, HOLD, Member, OK, Pull, Receive, Retry, Sender, Step, Stop, rejected, same,
+};
 
 const FORBIDDEN: [i32; 2] = [NO_PERMISSION, 40_300];
 const UNKNOWN_TOPIC: i32 = 40_402;
@@ -19,7 +22,7 @@ const UNKNOWN_TOPIC: i32 = 40_402;
 /// The numbers of readable and of writable queues, by broker group.
 type Route = BTreeMap<String, (u64, u64)>;
 
-/// Returns a name server's route, without the broker groups whose master is not their leader.
+/// Returns a name server's route, without the broker groups that lack a member or whose master is not their leader.
 async fn remoting_route(c: &mut Actor) -> Step<Route> {
     let response =
         c.remoting(Retry::Safe, c.request(request::GET_ROUTEINFO_BY_TOPIC, 0), &[TOPIC_NOT_EXIST]).await?;
@@ -35,7 +38,12 @@ async fn remoting_route(c: &mut Actor) -> Step<Route> {
             leader.and_then(|leader| cluster.brokers.iter().position(|(node, _)| *node == leader.node));
         let port = cluster.broker_groups.iter().position(|group| group == name).zip(node);
         if port.is_some_and(|(group, node)| {
-            body["brokerDatas"][index]["brokerAddrs"]["0"] == c.context.wire().ports[group][node]
+            let (listed, ports) =
+                (&body["brokerDatas"][index]["brokerAddrs"], &c.context.wire().ports[group]);
+            let is_listed = |port: &String| {
+                listed.as_object().is_some_and(|all| all.values().any(|address| address == port))
+            };
+            listed["0"] == ports[node] && ports.iter().all(is_listed)
         }) {
             route.insert(name.to_owned(), (count("readQueueNums", 4), count("writeQueueNums", 2)));
         }
@@ -126,7 +134,13 @@ pub(super) async fn resizing(c: &mut Actor) -> Step {
         puller.expect_pulled(Pull { remoting: true, queue, batch: 32, ..Pull::default() }).await?;
     }
     expect_assignment(c, &route).await?;
-    c.consume(&owed).await?;
+    // One ack has stale and valid handles of both broker groups.
+    let mut held = c.expect_received(&Receive::default(), &owed).await?;
+    held.shuffle(&mut c.random);
+    c.change_invisible(held[1].mid(), &held[1].handle, HOLD).await?;
+    let codes =
+        c.ack(&Vec::from_iter(held.iter().map(|seen| (seen.mid().to_owned(), seen.handle.clone())))).await?;
+    same("results of an ack", codes, (0..held.len()).map(|at| if at == 1 { 40_013 } else { OK }).collect())?;
     if copy.at != c.at {
         copy.reconnect();
         copy.delete_topic().await?;
@@ -210,9 +224,22 @@ pub(super) async fn deletion(c: &mut Actor) -> Step {
         c.hold(Sender::Remoting, 0, &mut delayed).await?;
         c.delete_topic().await?;
         c.notes.lock().queues.retain(|(topic, ..), _| *topic != c.topic);
-        if c.coin() {
+        // A route query would create the topic.
+        if c.coin() && !c.context.creates_topics() {
             c.interlude().await;
             expect_route(c, &Route::new()).await?;
+            let push = Receive {
+                invisible: None,
+                queue: Some(0),
+                poll: Duration::from_secs(2),
+                ..Receive::default()
+            };
+            let mut received = c.receive(&push).await;
+            while received.as_ref().is_ok_and(Vec::is_empty) {
+                c.wait("the rejection of a push consumer").await?;
+                received = c.receive(&push).await;
+            }
+            rejected("a receive from a deleted topic", received, &[UNKNOWN_TOPIC])?;
         }
     } else {
         c.delete_group().await?;
@@ -265,32 +292,22 @@ pub(super) async fn subscriptions(c: &mut Actor) -> Step {
     same("queues of a resumed subscription", c.progress().await?.queues.len(), 1)
 }
 
-/// The name servers' key-value settings over remoting, in two namespaces of which one is a prefix of the other.
-pub(super) async fn name_server_settings(c: &mut Actor) -> Step {
-    let namespaces = [c.topic.clone(), format!("{}a", c.topic)];
-    let mut tables = [json!({}), json!({})];
-    for value in 0..6 {
-        let (at, key, deletes) = (c.pick(&[0, 1]), c.pick(&["a", "aa", "b"]), c.pick(&[true, false, false]));
-        let code = if deletes { request::DELETE_KV_CONFIG } else { request::PUT_KV_CONFIG };
-        let request = Frame::request(code).with("namespace", &namespaces[at]).with("key", key);
-        c.remoting(Retry::Unsafe, request.with("value", value), &[]).await?;
-        tables[at][key] = value.to_string().into();
-        tables[at].as_object_mut().filter(|_| deletes).map(|table| table.remove(key));
+/// A remoting send creates its topic with the producer's number of queues, and a later send leaves it as it is.
+pub(super) async fn creation(c: &mut Actor) -> Step {
+    let (queues, short) = (c.pick(&[2, 4, 16]), c.coin());
+    let [template, count] = if short { ["c", "d"] } else { ["defaultTopic", "defaultTopicQueueNums"] };
+    let drafts = [c.draft()];
+    let request = Draft::to_remoting(&drafts, &c.topic, 1, short);
+    let without_template = c.remoting(Retry::Unsafe, request.clone().with(template, "none"), &[]).await;
+    rejected("a send to an unknown topic", without_template, &[TOPIC_NOT_EXIST])?;
+    let result = c.remoting(Retry::Unsafe, request.with(count, queues), &[]).await;
+    if !c.context.creates_topics() {
+        return rejected("a send that would create a topic", result, &[TOPIC_NOT_EXIST]);
     }
+    result?;
+    c.enqueue(1, &drafts[0]);
     c.interlude().await;
-    for (namespace, expected) in namespaces.iter().zip(tables) {
-        loop {
-            let request = Frame::request(request::GET_KVLIST_BY_NAMESPACE).with("namespace", namespace);
-            let body = c
-                .remoting(Retry::Safe, request, &[QUERY_NOT_FOUND])
-                .await?
-                .json()
-                .unwrap_or(json!({ "table": {} }));
-            if body["table"] == expected {
-                break;
-            }
-            c.wait(format!("the settings {expected} instead of {body}")).await?;
-        }
-    }
-    Ok(())
+    c.append(1, 2).await?;
+    expect_route(c, &[(c.broker_group(), (queues.min(8), queues.min(8)))].into()).await?;
+    c.expect_queue(1).await.map(drop)
 }

@@ -25,7 +25,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// Mean time between the crashes of a consumer. A new one sends a heartbeat, so this must be well below their timeout.
 const LIFETIME: Duration = Duration::from_secs(8);
 /// The responses of a broker group that is drained or retired: forbidden, or no such topic or group.
-const CLOSED: [i32; 8] = [16, 17, 24, 26, 40_300, 40_400, 40_402, 40_403];
+const CLOSED: [i32; 7] = [16, 17, 26, 40_300, 40_400, 40_402, 40_403];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
@@ -178,7 +178,8 @@ impl Client {
             let commit = c.request(request::UPDATE_CONSUMER_OFFSET, queue).with("commitOffset", offset);
             c.remoting(Retry::Safe, Frame { one_way: true, ..commit }, &[response::SYSTEM_ERROR]).await?;
         }
-        let (commit, version) = (Some(offset), Some(1));
+        // A consumer's commit lags behind what it has fetched.
+        let (commit, version) = (Some(offset.saturating_sub(c.pick(&[0, 0, 3]))), Some(1));
         let pulled = c
             .pull(Pull {
                 remoting: true,
@@ -196,6 +197,11 @@ impl Client {
         if !is_draining && Instant::now() > self.crash_at {
             return Ok(());
         }
+        require!(
+            self.role == Role::RetryPuller || pulled.messages.is_sorted_by_key(|seen| seen.store_ms),
+            "order",
+            "store times fall after offset {offset}"
+        );
         for seen in &pulled.messages {
             let number = self.tally.lock().identify(seen)?;
             if self.role != Role::RetryPuller {
@@ -253,10 +259,7 @@ impl Worker for Client {
             Err(Stop::Rejected(code, _)) if at >= cluster.lasting_groups() && CLOSED.contains(&code) => {
                 self.position = None
             }
-            // A restore has removed the member.
-            Err(Stop::Rejected(response::SUBSCRIPTION_NOT_EXIST, _)) if cluster.timeline.rewinds() > 0 => {
-                self.actor.reconnect()
-            }
+
             Err(violation) => {
                 if !std::mem::replace(&mut self.tally.lock().is_violated, true) {
                     self.actor.report(&violation);

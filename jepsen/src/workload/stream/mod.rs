@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tally::Tally;
 
 use super::Workload;
+use super::actor::Actor;
 use super::driver::{Context, DRAIN_TIMEOUT, Driver};
 use super::workers::Workers;
 
@@ -70,9 +71,13 @@ impl Driver for Stream {
             if owed.len() < least {
                 (least, progressed, polls) = (owed.len(), Instant::now(), empty_polls);
             } else if progressed.elapsed() > DRAIN_TIMEOUT + context.settings.invisible {
-                // Consumers that get no responses prove nothing.
+                // Consumers that get no responses, or that retention has overtaken, prove nothing.
                 let verdict =
-                    if empty_polls - polls > DRAIN_TIMEOUT.as_secs() { "broken lost" } else { "unmet" };
+                    if empty_polls - polls > DRAIN_TIMEOUT.as_secs() && !is_overtaken(context, &owed).await {
+                        "broken lost"
+                    } else {
+                        "unmet"
+                    };
                 context.phase(&format!(
                     "{verdict}: {least} deliveries are missing, the first of s{number} to {}",
                     GROUPS[*group]
@@ -85,4 +90,20 @@ impl Driver for Stream {
         self.tally.lock().summarize(context);
         Ok(())
     }
+}
+
+/// Returns whether the brokers count at least the missing deliveries of each group as skipped by the run's retention.
+async fn is_overtaken(context: &Context, owed: &[(usize, usize)]) -> bool {
+    let mut actor = Actor::new(&Arc::new(context.clone()), &context.settings.workload.topic());
+    for (index, group) in GROUPS.iter().enumerate() {
+        let mut skipped = 0;
+        for at in (0..context.cluster.lasting_groups()).filter(|_| context.retention().is_some()) {
+            (actor.at, actor.group) = (at, (*group).to_owned());
+            skipped += actor.progress().await.unwrap_or_default().skipped.unwrap_or_default().retention;
+        }
+        if skipped < owed.iter().filter(|(_, owed_to)| *owed_to == index).count() as u64 {
+            return false;
+        }
+    }
+    true
 }

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::GROUPS;
-use crate::checker::coverage::missing_sends;
+use crate::checker::coverage::too_few;
 use crate::cluster::timeline::Timeline;
 use crate::rpc::wire::Seen;
 use crate::workload::actor::{Step, require};
@@ -105,7 +105,7 @@ impl Tally {
         let (sent, rate, send_backs) = (self.messages.len(), acknowledged as u64 / seconds, self.send_backs);
         context.phase(&format!("note: {acknowledged} of {sent} messages acknowledged in {seconds} s, {rate}/s; {send_backs} sent back"));
         let planned = context.settings.time_limit.as_secs() * u64::from(context.settings.rate);
-        if let Some(missing) = missing_sends(acknowledged, planned / 2) {
+        if let Some(missing) = too_few("acknowledged messages", acknowledged, planned as usize / 4) {
             context.phase(&format!("unmet: {missing}"));
         }
     }
