@@ -88,7 +88,7 @@ fn a_restore_keeps_the_tokens_of_the_backup_and_reuses_no_others() {
 fn pending_messages_are_explained_after_a_restore() {
     let cluster = start(Cluster::builder());
     let broker = Broker::new(&cluster, "b1");
-    let cases = [("halves", HALF, "transaction_open"), ("late", DELAYED, "delayed")];
+    let cases = [("halves", HALF, "transaction_open"), ("late", DELAYED, "not_due")];
     for (topic, properties, _) in cases {
         broker.store(topic, &format!("{properties}KEYS\u{1}order\u{2}"));
     }
