@@ -89,12 +89,15 @@ final class OrderlyCases {
         ofFirst.await(contended);
         Check.equal("messages of the consumer without locks", List.of(), ofSecond.bodies());
         // A shutdown alone would not do: it unlocks before it commits, and 5.5.0 may renew the locks afterwards.
-        strategyOfFirst.claims = false;
-        RebalanceImpl rebalance = first.getDefaultMQPushConsumerImpl().getRebalanceImpl();
-        Check.await("the first consumer to release its queues", () -> {
-            rebalance.getmQClientFactory().rebalanceImmediately();
-            return rebalance.getProcessQueueTable().isEmpty();
-        });
+        // The periodic renewal takes this monitor. It could otherwise lock a queue between its unlock and its removal.
+        synchronized (first.getDefaultMQPushConsumerImpl().getConsumeMessageService()) {
+            strategyOfFirst.claims = false;
+            RebalanceImpl rebalance = first.getDefaultMQPushConsumerImpl().getRebalanceImpl();
+            Check.await("the first consumer to release its queues", () -> {
+                rebalance.getmQClientFactory().rebalanceImmediately();
+                return rebalance.getProcessQueueTable().isEmpty();
+            });
+        }
         Case.expectExactly(first, ofFirst, Messages.concat(alone, contended));
         long stopped = System.currentTimeMillis();
         List<String> later = c.fill(topic, "later", 2);
