@@ -12,6 +12,7 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
 use super::BrokerService;
+use super::transaction_check::rotation_start;
 use crate::group::BrokerGroup;
 use crate::model::{ListSessionsRequest, PushCommand, PushRequest, Recipient, SessionInfo};
 
@@ -165,7 +166,7 @@ impl Sessions {
 /// transactions would each keep getting the same one of two producers.
 fn turn(request: &PushRequest) -> usize {
     let Some(PushCommand::CheckTransaction(check)) = &request.command else { return 0 };
-    check.transaction_id.bytes().map(usize::from).sum::<usize>() + check.half_message.attempt as usize
+    rotation_start(check) + check.half_message.attempt as usize
 }
 
 impl BrokerService {

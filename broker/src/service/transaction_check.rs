@@ -113,6 +113,11 @@ impl BrokerService {
     }
 }
 
+/// The transactions of a topic start their rotations at different producers.
+pub(super) fn rotation_start(check: &CheckTransactionRequest) -> usize {
+    check.transaction_id.bytes().map(usize::from).sum()
+}
+
 impl CheckSender for BrokerService {
     fn send_check<'a>(
         &'a self,
@@ -122,7 +127,6 @@ impl CheckSender for BrokerService {
         Box::pin(async move {
             if is_from_remoting(&check.half_message) {
                 let recipient = check.client_id.clone().map(Recipient::ProducerGroup);
-
                 let command = Some(PushCommand::CheckTransaction(check));
                 return self
                     .push(PushRequest { broker_group: group.name.clone(), recipient, command })
@@ -133,8 +137,7 @@ impl CheckSender for BrokerService {
             let directory = cell.get_or_init(|| self.build_directory(group, &check.topic)).await;
             let sender = check.client_id.take();
             let checks = check.half_message.attempt.saturating_sub(1) as usize;
-            // The transactions of a topic start their rotations at different producers.
-            let start = check.transaction_id.bytes().map(usize::from).sum();
+            let start = rotation_start(&check);
             for client_id in directory.candidates(sender.as_deref(), checks, start).take(ATTEMPTS_MAX) {
                 check.client_id = Some(client_id.to_owned());
                 let nodes = directory.producers.get(client_id);
