@@ -309,7 +309,10 @@ impl Phases<'_> {
         let Context { cluster, observer, recorder, .. } = self.context;
         for group in cluster.groups() {
             let digest = observer.digest(group, RECOVERY_TIMEOUT).await?;
-            ensure!(digest.members as usize >= cluster.brokers.len(), "a member's digest is missing");
+            ensure!(
+                digest.members as usize == observer.data_members(group).len(),
+                "a member's digest is missing"
+            );
             recorder.record_event(Role::Harness, Payload::Digest(digest));
         }
         Ok(())

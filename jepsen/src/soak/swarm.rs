@@ -15,7 +15,7 @@ use crate::run::{Action, WITH_DESTRUCTION, WITH_RETENTION, Workload};
 const CLASSES_PER_RUN: usize = 3;
 /// Every mix has one of these, because a run whose leaders never change is not valid.
 const LEADER_CHANGING: [Class; 4] = [Class::Kill, Class::Pause, Class::Partition, Class::Power];
-/// Three groups cost about twice the CPU time of the others.
+/// One group is the most frequent, because it needs the least CPU time.
 const LAYOUTS: [Layout; 6] =
     [Layout::OneGroup, Layout::OneGroup, Layout::OneGroup, Layout::Pair, Layout::Secure, Layout::ThreeGroups];
 /// Each setting keeps its default in half of the runs.
@@ -60,7 +60,7 @@ impl Swarm {
         let turns = [&["retain", "stream"], &names[..], &["retain"]].concat();
         let drawn = turns[(seed % turns.len() as u64) as usize];
         let first = self.workload.as_deref().unwrap_or(drawn);
-        // Only three groups can retire one.
+        // The action `retire` needs several broker groups.
         let layouts = if WITH_DESTRUCTION.contains(&first) {
             &[Layout::OneGroup, Layout::ThreeGroups]
         } else {

@@ -197,13 +197,14 @@ impl Actor {
         Ok(messages)
     }
 
-    /// Returns whether a poll was punctual and met no fault. If so, an empty one uses up patience.
+    /// Returns whether a poll was punctual and met no fault. If so, an empty one counts against the poll budget.
     fn count_poll(&mut self, poll: Duration, began: Instant, changes: u64, messages: &[Seen]) -> bool {
         let (timeline, took) = (&self.context.cluster.timeline, began.elapsed());
         let is_punctual = took < poll + SLOW && (took >= poll * 9 / 10 || !messages.is_empty());
         let is_regular = is_punctual && timeline.is_calm() && timeline.changes() == changes;
         let spent = if is_regular { took } else { Duration::ZERO };
-        self.patience = self.patience.filter(|_| messages.is_empty()).map(|left| left.saturating_sub(spent));
+        self.poll_budget =
+            self.poll_budget.filter(|_| messages.is_empty()).map(|left| left.saturating_sub(spent));
         is_regular
     }
 

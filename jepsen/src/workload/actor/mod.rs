@@ -123,7 +123,7 @@ pub(super) struct Actor {
     /// The requests after which it lets a fault pass, so that any state of a case can meet one.
     pub pauses_after: Option<u32>,
     /// For how much longer polls between faults may find nothing.
-    patience: Option<Duration>,
+    poll_budget: Option<Duration>,
     /// The number of rewinds before the actor began.
     rewinds: usize,
     wire: Arc<Wire>,
@@ -161,7 +161,7 @@ impl Actor {
             name_server: random.random_range(0..context.cluster.names.len()),
             channels: Default::default(),
             pauses_after: None,
-            patience: None,
+            poll_budget: None,
             links: (0..=wire.ports.len()).map(link).collect(),
             producer: (random.random_range(1..=u64::MAX), 1),
             polls: 0,
@@ -212,7 +212,7 @@ impl Actor {
     /// Pauses before the next poll for `what`, and reports it as stuck after too many.
     pub(super) async fn wait(&mut self, what: impl Display) -> Step {
         require!(
-            self.patience != Some(Duration::ZERO),
+            self.poll_budget != Some(Duration::ZERO),
             "late",
             "{what} is more than {LATENESS_MAX:?} overdue"
         );
@@ -228,12 +228,12 @@ impl Actor {
 
     /// Requires that polls find a message within `time`. Only the time that they spend waiting between faults counts.
     pub(super) fn expect_within(&mut self, time: Duration) {
-        self.patience = Some(time + LATENESS_MAX);
+        self.poll_budget = Some(time + LATENESS_MAX);
     }
 
     /// Restarts the count of [`Self::wait`].
     pub(super) fn progressed(&mut self) {
-        (self.polls, self.patience) = (0, None);
+        (self.polls, self.poll_budget) = (0, None);
     }
 
     /// Abandons the step if a restore or forced recovery has happened since the actor began.

@@ -110,7 +110,7 @@ impl Actor {
         call: Call,
         accepted: &'a [i32],
     ) -> BoxFuture<'a, Step<(i32, Vec<Bytes>)>> {
-        // Boxed, because the future of every case would otherwise contain it many times, and take minutes to compile.
+        // Boxed, because the future of every case would otherwise contain it many times.
         Box::pin(self.retry_grpc(call, accepted))
     }
 
@@ -197,10 +197,6 @@ impl Actor {
                         classify(response)
                     }
                     code if code == response::SUCCESS || accepted.contains(&code) => return Ok(response),
-                    // A fault can remove a member until its next heartbeat, with which the new connection begins.
-                    response::SUBSCRIPTION_NOT_EXIST if self.context.cluster.timeline.changes() > 0 => {
-                        classify(response).into_definite()
-                    }
                     response::SYSTEM_ERROR | response::SYSTEM_BUSY | response::SERVICE_NOT_AVAILABLE => {
                         require!(
                             !SILENT.contains(&request.code),

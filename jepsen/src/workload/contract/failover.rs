@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 use mq_protocol::v2::MessageType;
 use mq_remoting::{Frame, request, response};
 
@@ -95,8 +95,7 @@ pub(super) async fn fresh_reads(c: &mut Actor) -> Step {
     };
     let counters =
         [(Counter::QueueEnd, c.fork()), (Counter::ConsumerOffset, offsets), (Counter::Setting, c.fork())];
-    let races = FuturesUnordered::from_iter(counters.map(|(counter, writer)| race(counter, writer)));
-    Stop::worst(races.collect::<Vec<_>>().await)
+    Stop::worst(join_all(counters.map(|(counter, writer)| race(counter, writer))).await)
 }
 
 /// A remoting send that fails and is repeated on its connection is stored once, and one that is rejected is not stored.

@@ -48,7 +48,7 @@ pub(super) async fn group_settings(c: &mut Actor) -> Step {
     c.put_group(PutSubscriptionGroupRequest {
         ordered: Some(ordered),
         broadcast_enabled: Some(broadcasts),
-        retry_pauses_ms: pauses.clone(),
+        retry_pauses_ms: pauses,
         exponential,
         ..Default::default()
     })
@@ -81,8 +81,12 @@ pub(super) async fn group_settings(c: &mut Actor) -> Step {
             c.wait(format!("the client settings {expected:?}")).await?;
         }
     }
-    let read = c.read(Pull { batch: 1, ..Pull::default() }, u64::from(!broadcasts)).await;
-    if broadcasts { read.map(drop) } else { rejected("a pull without broadcasting", read, &[40_300]) }
+    let pull = Pull { batch: 1, ..Pull::default() };
+    if broadcasts {
+        c.pull(pull).await.map(drop)
+    } else {
+        rejected("a pull without broadcasting", c.read(pull, 1).await, &[40_300])
+    }
 }
 
 /// An ordered push consumer gets one message of a message group per receive, and a message without one keeps queue order.

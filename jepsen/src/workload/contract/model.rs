@@ -272,6 +272,9 @@ impl Actor {
             self.wait(format!("the dead letter of {}", expected[letters.len()])).await?;
             letters = self.dead_letters().await?;
         }
+        letters
+            .iter()
+            .try_for_each(|letter| same("listed origin of a dead letter", &letter.topic, &self.topic))?;
         same(
             "dead letters",
             &Vec::from_iter(letters.into_iter().map(|letter| letter.message_id))[..],

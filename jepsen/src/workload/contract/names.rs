@@ -9,11 +9,11 @@ use mq_remoting::response::QUERY_NOT_FOUND;
 use mq_remoting::{Frame, request};
 use serde_json::{Value, json};
 
+use super::topics::UNKNOWN_TOPIC;
 use crate::rpc::REQUEST_TIMEOUT;
 use crate::workload::actor::{Actor, Retry, Step, Stop, require, same};
 
 const NOT_FOUND: i32 = 40_400;
-const UNKNOWN_TOPIC: i32 = 40_402;
 
 /// The queues, write queues, permission and type of a copy of a topic, and its placement.
 type Attributes = ([u32; 4], Vec<String>);
@@ -47,7 +47,7 @@ async fn compare(c: &mut Actor, expected: &[Attributes], agreed: &mut BTreeSet<u
             require!(
                 !agreed.contains(&c.name_server()),
                 "route-regressed",
-                "n{} had {text}",
+                "n{} earlier had {text}",
                 c.name_server() + 1
             );
             c.wait(text).await?;
@@ -90,7 +90,7 @@ impl Cache {
                 break;
             }
         }
-        // Pages of both kinds do not add up.
+        // A mix of partial and full pages is neither a list of changes nor a full list.
         if kinds.len() == 1 {
             self.routes.retain(|_, _| kinds.contains(&true));
             self.routes.extend(routes);

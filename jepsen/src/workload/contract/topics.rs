@@ -17,7 +17,7 @@ use crate::workload::actor::{
 };
 
 const FORBIDDEN: [i32; 2] = [NO_PERMISSION, 40_300];
-const UNKNOWN_TOPIC: i32 = 40_402;
+pub(super) const UNKNOWN_TOPIC: i32 = 40_402;
 
 /// The numbers of readable and of writable queues, by broker group.
 type Route = BTreeMap<String, (u64, u64)>;

@@ -25,7 +25,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// Mean time between the crashes of a consumer. A new one sends a heartbeat, so this must be well below their timeout.
 const LIFETIME: Duration = Duration::from_secs(8);
 /// The responses of a broker group that is drained or retired: forbidden, or no such topic or group.
-const CLOSED: [i32; 7] = [16, 17, 26, 40_300, 40_400, 40_402, 40_403];
+const CLOSED: [i32; 8] = [16, 17, 24, 26, 40_300, 40_400, 40_402, 40_403];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
@@ -259,7 +259,10 @@ impl Worker for Client {
             Err(Stop::Rejected(code, _)) if at >= cluster.lasting_groups() && CLOSED.contains(&code) => {
                 self.position = None
             }
-
+            // A fault or restore can remove a member until its next heartbeat, with which a new connection begins.
+            Err(Stop::Rejected(response::SUBSCRIPTION_NOT_EXIST, _)) if cluster.timeline.changes() > 0 => {
+                self.actor.reconnect()
+            }
             Err(violation) => {
                 if !std::mem::replace(&mut self.tally.lock().is_violated, true) {
                     self.actor.report(&violation);

@@ -105,7 +105,9 @@ impl Tally {
         let (sent, rate, send_backs) = (self.messages.len(), acknowledged as u64 / seconds, self.send_backs);
         context.phase(&format!("note: {acknowledged} of {sent} messages acknowledged in {seconds} s, {rate}/s; {send_backs} sent back"));
         let planned = context.settings.time_limit.as_secs() * u64::from(context.settings.rate);
-        if let Some(missing) = too_few("acknowledged messages", acknowledged, planned as usize / 4) {
+        if let Some(missing) =
+            too_few("acknowledged messages", acknowledged, (planned as usize * 3).div_ceil(10))
+        {
             context.phase(&format!("unmet: {missing}"));
         }
     }
