@@ -35,6 +35,8 @@ pub enum Action {
     Disconnect,
     /// Shut a machine down for 12 s, and kill a leader as it returns
     Outage,
+    /// Shut two machines down for 12 s, which leaves the clients on a node without a quorum
+    Minority,
     /// Add queues to the topic of the queue workload, or take them out of use
     Resize,
     /// Drain and retire the last broker group, then return it to service
@@ -80,6 +82,7 @@ impl Nemesis {
                     self.roll(nodes, &[], random).await
                 }
                 Action::Outage => self.outage(random).await,
+                Action::Minority => self.minority(random).await,
                 Action::Reboot => self.reboot(turn).await,
                 Action::Firewall => self.firewall(random).await,
                 Action::Disconnect => self.disconnect(random).await,
@@ -150,7 +153,8 @@ impl Nemesis {
     }
 
     async fn reboot(&self, turn: usize) -> anyhow::Result<()> {
-        let prefix = ["b", "n", "", "b"][turn % 4];
+        // Most runs have two turns, and the nodes have more state to lose in the second.
+        let prefix = ["b", "", "n", ""][turn % 4];
         let nodes = Vec::from_iter(self.cluster.nodes().filter(|node| node.starts_with(prefix)));
         self.stop(&nodes, Signal::TERM).await?;
         self.restart(&nodes).await?;
@@ -198,6 +202,15 @@ impl Nemesis {
             tokio::time::sleep(LOST).await;
             self.restart(&[&leader.node]).await?;
         }
+        self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
+    }
+
+    async fn minority(&self, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
+        let survivors = self.cluster.machine(self.cluster.voters().choose(random).context("no member")?);
+        let nodes = Vec::from_iter(self.cluster.nodes().filter(|node| !survivors.contains(node)));
+        self.stop(&nodes, Signal::TERM).await?;
+        tokio::time::sleep(OUTAGE).await;
+        self.restart(&nodes).await?;
         self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
     }
 

@@ -131,8 +131,14 @@ fn actions(first: &str, layout: Layout, random: &mut ChaCha8Rng) -> Vec<Action> 
         ("queue", _) => vec![Action::Reboot, Action::Resize],
         ("retain", _) | (_, Layout::Pair) if random.random() => vec![Action::Reboot, Action::Outage],
         _ => {
-            let others =
-                [Action::Restart, Action::Outage, Action::Firewall, Action::Disconnect, Action::Disconnect];
+            let others = [
+                Action::Restart,
+                Action::Outage,
+                Action::Firewall,
+                Action::Disconnect,
+                Action::Disconnect,
+                Action::Minority,
+            ];
             [Action::Reboot].into_iter().chain(others.get(random.random_range(0..7)).copied()).collect()
         }
     }
@@ -191,6 +197,7 @@ mod tests {
             .chain([
                 "restart",
                 "outage",
+                "minority",
                 "reboot",
                 "firewall",
                 "disconnect",

@@ -19,7 +19,8 @@ pub enum SyncFault {
     /// Every fdatasync fails with EIO and every fsync succeeds without writing, like a retry after Linux has
     /// dropped the dirty pages.
     Lose,
-    /// Each sync is delayed by 150 ms, long enough to snapshot the disk with unsynced data.
+    /// Each sync is delayed by 150 ms, long enough to snapshot the disk with unsynced data. Each write to the log takes
+    /// 30 ms, so that appends also arrive between a write and its sync.
     Late,
 }
 
@@ -28,7 +29,7 @@ impl SyncFault {
         match self {
             Self::Fail => &["inject=fsync,fdatasync:error=EIO:when=1"],
             Self::Lose => &["inject=fdatasync:error=EIO", "inject=fsync:retval=0"],
-            Self::Late => &["inject=fsync,fdatasync:delay_enter=150000"],
+            Self::Late => &["inject=fsync,fdatasync:delay_enter=150000", "inject=pwritev:delay_exit=30000"],
         }
     }
 }
@@ -45,7 +46,7 @@ impl Trace {
     pub async fn attach(pid: i32, syncs: SyncFault) -> anyhow::Result<Self> {
         let output = PathBuf::from(RUN).join(format!("strace-{pid}-{syncs:?}"));
         let mut command = Command::new("strace");
-        command.args(["-f", "-qq", "-e", "trace=fsync,fdatasync"]);
+        command.args(["-f", "-qq", "-e", "trace=fsync,fdatasync,pwritev"]);
         if syncs == SyncFault::Fail {
             // With a status filter, each call is on one line, with its path.
             command.args(["-y", "--failed-only"]);
@@ -86,7 +87,7 @@ fn injected(output: &Path) -> bool {
 /// A broker survives a failed sync of its message index, because it writes that file again from the log.
 fn is_injection(line: &str) -> bool {
     let is_index = line.contains("/index/") || line.contains("/index>");
-    (line.contains("(INJECTED)") || line.contains("(DELAYED)")) && !is_index
+    (line.contains("(INJECTED)") || line.contains("(DELAYED)")) && !is_index && !line.contains("pwritev")
 }
 
 /// Returns whether all threads of the process are traced.
