@@ -217,9 +217,11 @@ impl Nemesis {
         let node = aim.node.as_str();
         match planned.class {
             Class::Kill => self.kill(planned, node, duration).await,
-            // A transfer to a member that stops responding must fail without harm.
             Class::Pause if planned.target == Target::Random => {
-                tokio::join!(self.pause(planned, node, duration), self.offer_leadership(&aim.group, node)).0
+                self.with_transfer(&aim, self.pause(planned, node, duration)).await
+            }
+            Class::Stall if planned.target == Target::Random => {
+                self.with_transfer(&aim, self.stall(planned, node, duration)).await
             }
             Class::Pause => self.pause(planned, node, duration).await,
             Class::KillAll => self.kill_all(planned, duration).await,
@@ -241,6 +243,26 @@ impl Nemesis {
                 if planned.class == Class::File { self.expendable(&aim.group) } else { node },
             )
             .await;
+        }
+        Ok(())
+    }
+
+    /// Offers the leadership to the target of `fault`. A transfer to a member that cannot catch up must fail without harm.
+    async fn with_transfer(
+        &self,
+        aim: &Aim,
+        fault: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        tokio::join!(fault, self.offer_leadership(&aim.group, &aim.node)).0?;
+        // The next fault or action could restart a leader that is stuck.
+        let group = format!("jepsen-probe-{}", self.cluster.timeline.changes());
+        let write =
+            async { crate::setup::topic_and_groups(&self.cluster, "jepsen-probe", 1, &[&group]).await };
+        let written = tokio::time::timeout(RECOVERY_TIMEOUT, write).await;
+        if let Err(problem) =
+            written.unwrap_or_else(|_| Err(anyhow::anyhow!("no write within {RECOVERY_TIMEOUT:?}")))
+        {
+            self.give_up("unavailable", &format!("after a transfer to {}: {problem:#}", aim.node));
         }
         Ok(())
     }

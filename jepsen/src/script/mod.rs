@@ -56,6 +56,7 @@ pub const SCRIPTS: &[(&str, &str)] = &[
     ("corrupt-tail", include_str!("../../scripts/corrupt-tail")),
     ("bit-rot", include_str!("../../scripts/bit-rot")),
     ("rotten-message", include_str!("../../scripts/rotten-message")),
+    ("rotten-queue", include_str!("../../scripts/rotten-queue")),
     ("rotten-leader", include_str!("../../scripts/rotten-leader")),
     ("slow-amnesia", include_str!("../../scripts/slow-amnesia")),
     ("slow-snapshot", include_str!("../../scripts/slow-snapshot")),
