@@ -46,9 +46,10 @@ timers=$(stable_timers)
 up --network $NETWORK --port-base 20000
 export COMPAT_RUN_ID=${COMPAT_RUN_ID:-$(date +%s)} COMPAT_SECONDS=$((BEFORE + seconds + AFTER)) COMPAT_RATE=20
 hold_senders
-for client in "${clients[@]}"; do run_client "$client" "${nodes[0]}" failover failover; done
+# One at a time, because Java gives up if its first request takes more than 3 s.
 for client in "${clients[@]}"; do
-  until grep -q confirmed "$work/failover-$client.jsonl"; do kill -0 "${running[@]}"; sleep 0.1; done
+  run_client "$client" "${nodes[0]}" failover failover
+  within 90 has_sent failover "$client" 1
 done
 sleep $BEFORE
 # Nothing comes through, in either direction, and nobody says so.
