@@ -192,7 +192,8 @@ pub async fn probe(plan: &Plan, recorder: &Recorder, first_process: u64, count: 
         if !streak.needs_more() {
             break;
         }
-        let is_acknowledged = sender.send().await;
+        // A large message would exceed the entry limit of a script with small segments.
+        let is_acknowledged = sender.send(false).await;
         streak.record(is_acknowledged, sender.last_failure());
         reader.pull(queue, false).await;
         reader.query_offsets_once().await;

@@ -32,7 +32,8 @@ impl Sender {
         let (mut pacer, mut started) = (Pacer::new(plan.rate, plan.senders), Instant::now());
         while !self.shared.stopped() {
             pacer.wait(&mut self.client.random).await;
-            self.send().await;
+            let is_large = self.client.random.random_bool(0.05);
+            self.send(is_large).await;
             if started.elapsed() > Duration::from_secs(30) {
                 started = Instant::now();
                 self.client.renew();
@@ -46,13 +47,12 @@ impl Sender {
     }
 
     /// Sends one message. Returns whether it was acknowledged.
-    pub(super) async fn send(&mut self) -> bool {
+    pub(super) async fn send(&mut self, is_large: bool) -> bool {
         let plan = &self.shared.plan;
         let queue = self.client.choose_queue(&plan.queue_numbers());
         let mid = format!("{}-{}-{}", plan.run, self.client.process(), self.counter);
         self.counter += 1;
-        let large = self.client.random.random_bool(0.05);
-        let padding = if large { 60_000 } else { self.client.random.random_range(0..1_500) };
+        let padding = if is_large { 60_000 } else { self.client.random.random_range(0..1_500) };
         let native = Some(self.client.native(queue));
         let message = Outgoing { native, ..Outgoing::new(&mid, body::encode(&mid, padding)) };
         let retry = plan.retries && self.client.random.random_bool(0.5);
