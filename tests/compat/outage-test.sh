@@ -61,6 +61,8 @@ table inet outage {
 CUT
 sleep "$seconds"
 in_client nft delete table inet outage
+# Each client counts COMPAT_SECONDS from its own start, so the first would end too early.
+sleep $AFTER
 release_senders failover
 wait_for_clients
 

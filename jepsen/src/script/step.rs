@@ -24,7 +24,7 @@
 //! | `bad-sync NODE` | fails the broker's next sync |
 //! | `lose-syncs NODE` | until a power cut, syncs fail and retries falsely succeed; waits for the first failure |
 //! | `repair_disk NODE` | kills the broker and remounts its failed disk with the contents at the time of failure |
-//! | `slow-sync NODE...` | delays every sync by 150 ms until the next power cut |
+//! | `slow-sync NODE...` | delays every sync by 150 ms and every log write by 30 ms until the next power cut |
 //! | `reboot NODE...` | kills and restarts each machine's processes, in random order |
 //! | `restart NODE` | kills the broker if it is running, and starts it |
 //! | `rot NODE PART` | flips a bit in a stopped broker's old-log, new-log, log-tail, vote, meta, state or queue |
