@@ -297,7 +297,7 @@ impl Observer {
         Ok(())
     }
 
-    pub(crate) fn data_members(&self, group: &str) -> &[(String, String)] {
+    fn data_members(&self, group: &str) -> &[(String, String)] {
         if group == NAME_GROUP { &self.names } else { &self.brokers }
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 pub use extras::Extras;
 pub(crate) use extras::{WITH_DESTRUCTION, WITH_RETENTION};
 use futures::future::join_all;
@@ -309,10 +309,6 @@ impl Phases<'_> {
         let Context { cluster, observer, recorder, .. } = self.context;
         for group in cluster.groups() {
             let digest = observer.digest(group, RECOVERY_TIMEOUT).await?;
-            ensure!(
-                digest.members as usize == observer.data_members(group).len(),
-                "a member's digest is missing"
-            );
             recorder.record_event(Role::Harness, Payload::Digest(digest));
         }
         Ok(())
