@@ -3,6 +3,8 @@
 //! Every HTTP request carries a [`Peer`] and a [`Connection`] in its extensions, and a [`NodeIdentity`] if a node sent it.
 
 mod handshake;
+#[cfg(target_os = "linux")]
+mod retransmission;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -313,6 +315,10 @@ impl<H: Handler> Server<H> {
 
     async fn serve_connection(&self, stream: sockets::Connection, peer: Peer, permit: OwnedSemaphorePermit) {
         let (address, remoting) = (peer.address, self.remoting.as_ref());
+        #[cfg(target_os = "linux")]
+        if let Err(error) = retransmission::limit_backoff(stream.stream()) {
+            tracing::debug!(%address, %error, "failed to limit the TCP retransmission interval");
+        }
         let timeout = remoting.map_or(CLIENT_HANDSHAKE_TIMEOUT, |remoting| remoting.handshake_timeout);
         let handshake =
             handshake(stream, address, &self.security, remoting.map(|remoting| &remoting.security));
