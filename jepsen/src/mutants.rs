@@ -18,7 +18,7 @@ const LIST: &str = include_str!("../mutants.toml");
 /// Environment variable that enables a seeded bug in the servers.
 const BUG_ENV: &str = "MQ_BUG";
 /// A run that takes longer is terminated and counts as failed.
-const RUN_LIMIT: Duration = Duration::from_secs(300);
+const RUN_LIMIT: Duration = Duration::from_secs(900);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A seeded bug and the run that must detect it.

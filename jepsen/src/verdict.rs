@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use crate::checker::{Report, Verdict};
 use crate::history::{History, Recorder};
+use crate::run::Workload;
 use crate::setup::write_new;
 
 /// No anomaly was found, and coverage was sufficient.
@@ -48,6 +49,15 @@ pub(crate) fn check_recorded(
         Ok(report) => (report.verdict, write_report(out, &history, &report).and(written.map_err(Into::into))),
         Err(error) => (Verdict::Unknown, Err(error.into())),
     }
+}
+
+/// Checks the histories of a run that did not finish.
+#[doc(hidden)]
+pub fn has_violation(dir: &Path) -> bool {
+    let dirs = Workload::all().iter().map(|workload| dir.join(workload.name)).chain([dir.to_owned()]);
+    let mut histories = dirs.flat_map(|dir| History::read(&dir.join("history.jsonl")));
+    histories
+        .any(|history| crate::checker::check(&history).is_ok_and(|report| report.verdict == Verdict::Invalid))
 }
 
 pub(crate) fn word(verdict: Verdict) -> &'static str {

@@ -134,5 +134,5 @@ fn the_witness_stays_under_256_mib_during_10_gib_of_traffic() {
         peak >> 20,
         end >> 20
     );
-    assert!(peak < 256 << 20, "{} MiB", peak >> 20);
+    assert!((1..256 << 20).contains(&peak), "{} MiB", peak >> 20);
 }

@@ -299,14 +299,21 @@ impl Cluster {
 
     /// Waits for a killed node to exit.
     pub async fn wait_for_exit(&self, node: &str) -> anyhow::Result<()> {
+        self.wait_for_exit_code(node).await.map(drop)
+    }
+
+    /// Waits for a node to exit. Its exit code is known only in a sandbox, and only if it was not killed.
+    pub(crate) async fn wait_for_exit_code(&self, node: &str) -> anyhow::Result<Option<i32>> {
+        let Some(process) = self.process(node) else { return Ok(None) };
         let limit = speed::bound(SIGNAL_TIMEOUT);
         let end = Instant::now() + limit;
         while Instant::now() < end {
             // PID 1 of a sandbox must reap the nodes; their files stay open until the last thread exits.
-            let remains =
-                |process: NodeProcess| process.alive() || process.reap().is_none() || process.has_threads();
-            if !self.process(node).is_some_and(remains) {
-                return Ok(());
+            if !process.alive()
+                && let Some(code) = process.reap()
+                && !process.has_threads()
+            {
+                return Ok(code);
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -39,12 +39,16 @@ impl NodeProcess {
     }
 
     /// Reaps the process. Returns `None` until it has fully exited, then its exit code, which is absent if it
-    /// was killed or is not our child.
+    /// was killed or is not our child. A crash by another signal yields 128 plus its number, as in a shell.
     pub fn reap(self) -> Option<Option<i32>> {
         let pid = rustix::process::Pid::from_raw(self.pid);
         match waitpid(pid, WaitOptions::NOHANG) {
             Ok(None) => None,
-            Ok(Some((_, status))) => Some(status.exit_status()),
+            Ok(Some((_, status))) => {
+                let sent = [Signal::KILL, Signal::TERM].map(Signal::as_raw);
+                let crash = status.terminating_signal().filter(|signal| !sent.contains(signal));
+                Some(status.exit_status().or(crash.map(|signal| 128 + signal)))
+            }
             Err(_) => Some(None),
         }
     }

@@ -68,6 +68,7 @@ impl FullLoad {
             println!("load     some sends failed: {problem}");
         }
         let acknowledged = self.acknowledged.load(Ordering::Relaxed);
+        anyhow::ensure!(acknowledged > 0, "no send of the load was acknowledged");
         Ok(format!("{acknowledged} sends of {BODY} bytes acknowledged in {time:.1?}"))
     }
 }

@@ -147,7 +147,8 @@ impl Nemesis {
             ensure!(self.cluster.signal(node, signal), "{node} is not running");
         }
         for node in nodes {
-            self.cluster.wait_for_exit(node).await?;
+            let code = self.cluster.wait_for_exit_code(node).await?.unwrap_or(0);
+            ensure!(code == 0, "{node} exited with {code} during its shutdown");
         }
         Ok(())
     }

@@ -186,6 +186,7 @@ impl Nemesis {
             self.record_fault(planned, node, "stop", None, "");
             return Ok(());
         }
+        let end = Instant::now() + EXIT_TIMEOUT;
         let mut code = self.cluster.exit_code(node);
         while code.is_none() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -173,13 +173,16 @@ impl Nemesis {
         self.classes.is_empty() && self.extras.actions.is_empty()
     }
 
-    /// Records the nodes of a sandbox that have exited with an error of their own.
-    pub(crate) fn record_exits(&self) {
+    /// Records the nodes that have crashed. Until the faults are healed, only an exit code shows that.
+    pub(crate) fn record_exits(&self, is_healed: bool) {
         for node in self.cluster.nodes() {
-            if let Some(Some(code @ 1..)) = self.cluster.exit_code(node) {
-                let planned = ScheduledFault { class: Class::Kill, target: Target::Random };
-                self.record_fault(planned, node, "crash", None, &format!("exit code {code}"));
-            }
+            let detail = match self.cluster.exit_code(node) {
+                Some(Some(code @ 1..)) => format!("exit code {code}"),
+                Some(_) if is_healed => "not running".to_owned(),
+                _ => continue,
+            };
+            let planned = ScheduledFault { class: Class::Kill, target: Target::Random };
+            self.record_fault(planned, node, "crash", None, &detail);
         }
     }
 

@@ -64,6 +64,10 @@ impl Extras {
                 acts(Action::Upgrade) != self.upgrade_to.is_some(),
                 "--actions upgrade and --upgrade-to need each other",
             ),
+            (
+                acts(Action::Upgrade) && runs("contract"),
+                "upgrade excludes contract, which needs the latest feature level",
+            ),
             (self.stream_rate.is_some() && !runs("stream"), "--stream-rate needs the workload stream"),
             (
                 self.trace_requests && !runs("contract") && !runs("stream"),

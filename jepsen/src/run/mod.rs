@@ -218,7 +218,7 @@ impl Phases<'_> {
 
     async fn phases(&self, drivers: &mut [(Box<dyn Driver>, &Context)]) -> anyhow::Result<()> {
         let context = self.context;
-        let Context { settings, cluster, observer, .. } = context;
+        let Context { settings, cluster, .. } = context;
         let nemesis = Nemesis::with_extras(context, self.extras);
         cluster.timeline.expect_faults(!nemesis.is_idle());
         context.phase("main");
@@ -235,8 +235,16 @@ impl Phases<'_> {
         let stopped: anyhow::Result<()> =
             join_all(drivers.iter_mut().map(|(driver, _)| driver.stop())).await.into_iter().collect();
         // A fault can fail because a node has crashed, but it may also have left nodes stopped.
-        injected.inspect_err(|_| nemesis.record_exits())?;
+        injected.inspect_err(|_| nemesis.record_exits(false))?;
         nemesis.heal().await.and(stopped)?;
+        let finished = self.finish(drivers).await;
+        nemesis.record_exits(true);
+        finished
+    }
+
+    /// Waits for the recovery and runs the final reads and probes.
+    async fn finish(&self, drivers: &mut [(Box<dyn Driver>, &Context)]) -> anyhow::Result<()> {
+        let (context, observer) = (self.context, &self.context.observer);
         context.phase("recovery");
         let began = Instant::now();
         let recovered = async {
@@ -260,7 +268,7 @@ impl Phases<'_> {
         for (driver, load) in scanning {
             driver.finish(load).await?;
         }
-        self.compare_members().await.inspect_err(|_| nemesis.record_exits())?;
+        self.compare_members().await?;
         context.phase("end");
         Ok(())
     }

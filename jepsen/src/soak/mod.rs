@@ -34,6 +34,8 @@ pub use swarm::Swarm;
 
 /// Time for a run's startup, recovery and extra faults, beyond three times its time limit.
 const OVERHEAD_MAX: Duration = Duration::from_secs(20 * 60);
+/// Runs beyond the goal that one invocation starts to reach a missing rare state.
+const EXTRA_RUNS_MAX: u32 = 30;
 
 /// What the valid runs must total.
 #[derive(Debug, Clone, Copy, Default)]
@@ -85,20 +87,24 @@ pub async fn run(settings: Settings, stop: impl Future<Output = &str>) -> anyhow
         progress.add(&cell, seconds, exit, record);
     }
     let (mut result, mut running) = (Ok(()), Vec::new());
+    let jobs = Jobs { settings: &settings, build: &build, ledger: &ledger };
     if let Some(goal) = settings.goal {
-        let jobs = Jobs { settings: &settings, build: &build, ledger: &ledger };
         tokio::select! {
             done = jobs.run(goal, &mut progress, &mut running) => result = done,
-            reason = stop => println!("{reason}; unfinished runs are discarded"),
+            reason = stop => println!("{reason}; unfinished runs without a violation are discarded"),
         }
     }
     for run in running {
-        // The sandbox may still be writing while the kernel removes it.
-        let _ = std::fs::remove_dir_all(run.dir(&settings));
+        if verdict::has_violation(&run.dir(&settings)) {
+            result = result.and(jobs.record(&run, verdict::INVALID.into(), &mut progress));
+        } else {
+            // The sandbox may still be writing while the kernel removes it.
+            let _ = std::fs::remove_dir_all(run.dir(&settings));
+        }
     }
     print!("{}", progress.table());
     let mut exit = progress.exit_code(settings.goal.unwrap_or_default());
-    let reached = report_states(&settings, &ledger);
+    let reached = report_states(&ledger).and(has_required_states(&settings, &ledger));
     if exit == verdict::INVALID {
         return verdict::conclude(Verdict::Invalid, result);
     }
@@ -108,16 +114,19 @@ pub async fn run(settings: Settings, stop: impl Future<Output = &str>) -> anyhow
     Ok(ExitCode::from(exit))
 }
 
-/// Prints in how many valid runs each rare state was reached. Returns false if a soak of all workloads and layouts has
-/// missed one.
-fn report_states(settings: &Settings, ledger: &Ledger) -> anyhow::Result<bool> {
-    let mut has_all = true;
+/// Prints in how many valid runs each rare state was reached.
+fn report_states(ledger: &Ledger) -> anyhow::Result<()> {
     for state in states::all() {
         let runs = ledger.count(state)?;
         println!("{:8} {state}: {runs} runs", if runs > 0 { "reached" } else { "missed" });
-        has_all &= runs > 0;
     }
-    Ok(has_all
+    Ok(())
+}
+
+/// Returns false if a soak of all workloads and layouts has missed a rare state.
+fn has_required_states(settings: &Settings, ledger: &Ledger) -> anyhow::Result<bool> {
+    let counts = ledger.counts()?;
+    Ok(states::all().all(|state| counts.contains_key(state))
         || settings.workloads.len() < Workload::all().len()
         || settings.layouts.len() < Layout::value_variants().len())
 }
@@ -132,10 +141,20 @@ impl Jobs<'_> {
     /// Keeps the unfinished runs in `running`. Dropping the future kills them.
     async fn run(&self, goal: Goal, progress: &mut Progress, running: &mut Vec<Run>) -> anyhow::Result<()> {
         let (mut jobs, mut seed) = (FuturesUnordered::new(), self.settings.seed);
+        let mut extra_runs = 0;
         loop {
             while running.len() < self.settings.jobs {
                 let busy: Vec<&Cell> = running.iter().map(|run| &run.cell).collect();
-                let Some(cell) = progress.next(goal, self.settings.time_limit, &busy) else { break };
+                let mut next = progress.next(goal, self.settings.time_limit, &busy);
+                if next.is_none()
+                    && extra_runs < EXTRA_RUNS_MAX
+                    && !has_required_states(self.settings, self.ledger)?
+                {
+                    extra_runs += 1;
+                    next =
+                        progress.next(Goal { time: Duration::MAX, ..goal }, self.settings.time_limit, &busy);
+                }
+                let Some(cell) = next else { break };
                 let run = Run { cell, seed };
                 seed = seed.wrapping_add(1);
                 if !run.dir(self.settings).exists() {
@@ -171,12 +190,7 @@ impl Jobs<'_> {
         let Ok(status) = tokio::time::timeout(limit, child.wait()).await else {
             println!("killed   {}: still running after {limit:?}", run.cell);
             child.kill().await?;
-            let exit = if has_violation(&run.dir(self.settings)) {
-                verdict::INVALID
-            } else {
-                verdict::HARNESS_FAILURE
-            };
-            return Ok(exit.into());
+            return Ok(verdict::HARNESS_FAILURE.into());
         };
         Ok(status?.code().unwrap_or(verdict::HARNESS_FAILURE.into()))
     }
@@ -186,6 +200,8 @@ impl Jobs<'_> {
         let command = format!("mqjepsen {}", run.arguments(self.settings).join(" "));
         let (mut seconds, mut record) = (0, SoakRecord { command, ..SoakRecord::default() });
         let valid = exit == i32::from(verdict::VALID);
+        // A run that crashed or was killed has not checked its histories.
+        let exit = if !valid && verdict::has_violation(&dir) { verdict::INVALID.into() } else { exit };
         if valid {
             let file = dir.join("history.jsonl");
             let records = History::read(&file).with_context(|| file.display().to_string())?.records;
@@ -207,7 +223,7 @@ impl Jobs<'_> {
         }
         let cell = run.cell.to_string();
         let entry = RunRecord { test_case: &cell, seed: Some(run.seed), count: 1, seconds, exit };
-        self.ledger.add_soak(&entry, &record)?;
+        let written = self.ledger.add_soak(&entry, &record);
         let detail = match &record.kept {
             Some(dir) => format!("kept {}", dir.display()),
             None => format!(
@@ -218,7 +234,7 @@ impl Jobs<'_> {
         println!("{:8} {cell}, seed {}: {detail}", progress::outcome(exit), run.seed);
         progress.count_attempt(&cell, valid);
         progress.add(&cell, seconds, exit, record);
-        Ok(())
+        written
     }
 }
 
@@ -229,12 +245,4 @@ fn measure(records: &[Record]) -> anyhow::Result<(u64, u64, u64)> {
         matches!(&record.op, Payload::Fault(fault) if fault.took_effect == Some(true) && fault.detail.starts_with(POWER_CUT))
     });
     Ok((Duration::from_nanos(end - start).as_secs(), leader_moves(records) as u64, power_cuts.count() as u64))
-}
-
-/// Checks the histories of a run that did not finish.
-fn has_violation(dir: &Path) -> bool {
-    let dirs = Workload::all().iter().map(|workload| dir.join(workload.name)).chain([dir.to_owned()]);
-    let mut histories = dirs.flat_map(|dir| History::read(&dir.join("history.jsonl")));
-    histories
-        .any(|history| crate::checker::check(&history).is_ok_and(|report| report.verdict == Verdict::Invalid))
 }

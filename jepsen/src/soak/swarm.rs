@@ -67,7 +67,13 @@ impl Swarm {
             &LAYOUTS[..]
         };
         let layout = self.layout.unwrap_or(pick(random, layouts));
-        let actions = actions(first, layout, random);
+        // A soak may run each workload only once per layout, and must not miss these.
+        let actions = match (first, self.layout) {
+            ("stream", Some(Layout::OneGroup)) => vec![Action::Recover],
+            ("stream", Some(Layout::Secure)) => vec![Action::Restore],
+            ("stream", Some(Layout::ThreeGroups)) => vec![Action::Retire],
+            _ => actions(first, layout, random),
+        };
         let faults = faults(seed, &actions, random);
         let mut workloads = vec![first, "contract"];
         // Retention and destructive actions exclude most workloads.
@@ -92,7 +98,7 @@ impl Swarm {
             workloads.join(","),
             Vec::from_iter(faults.iter().map(|class| class.name())).join(","),
             pick(random, &["grpc", "remoting", "mixed", "mixed"]),
-            self.rate.unwrap_or(pick(random, &[15, 20, 30])),
+            self.rate.unwrap_or(pick(random, &[15, 15, 20, 20, 30, 100])),
             layout.options().join(" "),
         );
         if workloads.contains(&"stream") && self.rate.is_none() {

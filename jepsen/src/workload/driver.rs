@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::log::Member;
+use super::streak::is_stall;
 use crate::cluster::{Cluster, Observer};
 use crate::history::Recorder;
-use crate::history::record::{Cause, Payload, Phase, Process, Record, Role};
+use crate::history::record::{Payload, Phase, Process, Record, Role};
 use crate::rpc::Target;
 use crate::rpc::wire::Wire;
 use crate::run::Settings;
@@ -112,7 +113,8 @@ fn probes_only_timed_out(records: &[Record]) -> bool {
     let probes =
         records.iter().filter(|record| matches!(record.p, Process::Worker(PROBE_PROCESS..SCAN_PROCESS)));
     let causes = Vec::from_iter(probes.filter_map(|record| record.err.as_ref()));
-    !causes.is_empty() && causes.into_iter().all(Cause::is_timeout)
+    // An earlier election only restarted the count.
+    causes.last().is_some_and(|cause| cause.is_timeout()) && causes.into_iter().all(is_stall)
 }
 
 /// Runs one workload. A run calls each method once, in this order. An error is a harness failure.
@@ -136,7 +138,7 @@ pub trait Driver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::record::{Kind, Send};
+    use crate::history::record::{Cause, Kind, Send};
 
     #[test]
     fn only_timeouts_excuse_a_failed_probe() {
@@ -146,6 +148,8 @@ mod tests {
             Record { i: 0, t: 0, w: 0, p: Process::Worker(process), ty: Kind::Info, op, n: Vec::new(), err }
         };
         assert!(probes_only_timed_out(&[(1, "50001"), (PROBE_PROCESS, "deadline")].map(failure)));
+        assert!(probes_only_timed_out(&[(PROBE_PROCESS, "50002"), (PROBE_PROCESS, "deadline")].map(failure)));
+        assert!(!probes_only_timed_out(&[(PROBE_PROCESS, "50002")].map(failure)));
         assert!(!probes_only_timed_out(
             &[(PROBE_PROCESS, "deadline"), (PROBE_PROCESS + 1, "50001")].map(failure)
         ));

@@ -6,7 +6,7 @@ use crate::history::record::Cause;
 use crate::speed;
 
 /// Returns whether a request timed out or found no leader.
-fn is_stall(cause: &Cause) -> bool {
+pub(super) fn is_stall(cause: &Cause) -> bool {
     cause.is_timeout() || cause.code == "50002"
 }
 
