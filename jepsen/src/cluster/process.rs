@@ -86,6 +86,15 @@ mod tests {
     }
 
     #[test]
+    fn only_a_signal_that_the_suite_never_sends_yields_an_exit_code() {
+        for (signal, expected) in [(Signal::KILL, None), (Signal::TERM, None), (Signal::ALARM, Some(142))] {
+            let (_child, recorded) = sleeping();
+            assert!(recorded.signal(signal));
+            assert_eq!(std::iter::repeat_with(|| recorded.reap()).flatten().next(), Some(expected));
+        }
+    }
+
+    #[test]
     fn signals_reach_the_recorded_process_only() {
         let (mut child, recorded) = sleeping();
         let other = NodeProcess { started: recorded.started + 1, ..recorded };
