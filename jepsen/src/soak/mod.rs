@@ -6,7 +6,7 @@ mod plan;
 mod progress;
 mod swarm;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
