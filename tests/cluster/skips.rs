@@ -11,6 +11,8 @@ mod stale_positions;
 use std::collections::BTreeSet;
 
 const FIXED_SEEDS: [u64; 3] = [1, 2, 3];
+/// Each has found a bug.
+const REGRESSION_SEEDS: [u64; 1] = [15_707_484_517_723_861_260];
 const FRESH_SEEDS: usize = 20;
 
 #[test]
@@ -28,7 +30,7 @@ fn fixed_sequences_keep_the_balance() {
 fn fresh_sequences_keep_the_balance() {
     let seeds = match std::env::var("BALANCE_SEED") {
         Ok(seed) => vec![seed.parse().expect("BALANCE_SEED must be a number")],
-        Err(_) => (0..FRESH_SEEDS).map(|_| mq_runtime::random::u64()).collect(),
+        Err(_) => (0..FRESH_SEEDS).map(|_| mq_runtime::random::u64()).chain(REGRESSION_SEEDS).collect(),
     };
     for seed in seeds {
         sequence::run(seed);

@@ -24,7 +24,7 @@ use super::catalog::SubscriptionGroup;
 use super::view::StateView;
 
 /// No request can create a group with this prefix.
-const MARKER_PREFIX: &str = "rmq_sys_recovery.";
+pub(super) const MARKER_PREFIX: &str = "rmq_sys_recovery.";
 const NUMBER_AT: u32 = 52;
 /// Keeps public offsets positive as a Java `long`. Later epochs differ only in their random bits.
 const NUMBER_MAX: u64 = 2_046;

@@ -108,6 +108,14 @@ impl Node {
         assert_eq!((receipt.code, receipt.number("queueId")), (response::SUCCESS, Ok(queue)), "{receipt:?}");
         receipt.number("queueOffset").expect("an offset")
     }
+
+    /// Deletes the topic in one broker group.
+    pub fn delete_copy(&self, group: &str) {
+        let delete = Frame::request(request::DELETE_TOPIC_IN_BROKER).with("topic", TOPIC);
+        let reply = block_on(async { Client::connect(&self.address(group)).await?.call(delete).await })
+            .expect("a response");
+        assert_eq!(reply.code, response::SUCCESS, "{reply:?}");
+    }
 }
 
 /// Returns the number in a message's body.

@@ -12,8 +12,8 @@ use tokio::runtime::Runtime;
 use super::grpc::GrpcConsumer;
 use super::java::{JavaConsumer, Position, Style};
 use super::model::{Balance, Entry, Fate, Message, Queue, QueueId};
-use super::node::{Node, TOPIC, number};
-use super::reports::{assert_explained, assert_figures};
+use super::node::{Node, SEGMENT_BYTES, TOPIC, number};
+use super::reports::{assert_explained, assert_figures, count};
 use crate::backup::fixture::unpack;
 use crate::recovery::{discard_log, server};
 
@@ -190,6 +190,55 @@ fn a_new_leader_accepts_the_first_commit_after_a_restore() {
     node.start();
     assert!(poll_java(&mut lite).is_empty());
     assert_eq!(lite.stored_offset(QUEUE), Some(13));
+}
+
+/// Fills `QUEUE` with 40 messages whose numbers are their offsets, and purges the oldest. Returns the others.
+fn refill_and_purge(node: &Node) -> RangeInclusive<u64> {
+    assert_eq!(send(node, 0..=39), 40);
+    node.admin(&format!("updateBrokerConfig -c local -k retention.log_bytes_max -v {}", 3 * SEGMENT_BYTES))
+        .run();
+    node.admin("deleteExpiredCommitLog").run();
+    let rows = node.admin(&format!("topicStatus -t {TOPIC}")).json();
+    assert_eq!(rows[0]["broker_group"], QUEUE.0);
+    let min = count(&rows[0]["min"]) as u64;
+    assert!((1..35).contains(&min), "{rows}");
+    min..=39
+}
+
+/// Returns a lite pull consumer that subscribes in another broker group, and so has no offset in `QUEUE`.
+fn subscribe_elsewhere(node: &Node) -> JavaConsumer<'_> {
+    node.start();
+    node.admin(&format!("topic create -t {TOPIC} --queues 1")).run();
+    let mut lite = JavaConsumer::new(node, "lite", Style::LitePull, "*");
+    lite.heartbeat("broker-b");
+    lite.pull(("broker-b", 0), 1);
+    lite
+}
+
+#[test]
+fn a_purge_after_a_restore_still_fences_a_group_without_an_offset() {
+    let node = Node::prepare(&["broker-a", "broker-b"]);
+    let mut lite = subscribe_elsewhere(&node);
+    let backup = node.back_up("backup");
+    send(&node, 100..=135);
+    assert_reads("lite", 100..=135, || poll_java(&mut lite));
+    node.restore(&backup);
+    assert_reads("lite", refill_and_purge(&node), || poll_java(&mut lite));
+
+    let mut newer = JavaConsumer::new(&node, "newer", Style::LitePull, "*");
+    newer.positions.insert(QUEUE, Position { next: 36, consumed: None });
+    assert_reads("newer", 36..=39, || poll_java(&mut newer));
+}
+
+#[test]
+fn a_purge_of_a_recreated_topic_still_fences_a_group_without_an_offset() {
+    let node = Node::prepare(&["broker-a", "broker-b"]);
+    let mut lite = subscribe_elsewhere(&node);
+    send(&node, 100..=135);
+    assert_reads("lite", 100..=135, || poll_java(&mut lite));
+    node.delete_copy(QUEUE.0);
+    node.admin(&format!("topic create -t {TOPIC} --broker-group broker-a --queues 1")).run();
+    assert_reads("lite", refill_and_purge(&node), || poll_java(&mut lite));
 }
 
 #[test]

@@ -12,6 +12,7 @@ use mq_store::{QueueId, State, WriteBatch};
 use prost::Message as _;
 
 use super::{Deliveries, Progress};
+use crate::state::epochs::MARKER_PREFIX;
 use crate::state::keys::{
     GROUP_DELETED_PREFIX, KeyReader, META, ProgressKey, SUBSCRIPTION_PREFIX, SubscriptionKey,
 };
@@ -150,6 +151,16 @@ impl Deliveries {
             batch.put(META, &[GROUP_DELETED_PREFIX, name.as_bytes()].concat(), &store_time.to_be_bytes());
             self.subscriptions.deleted_groups.insert(name, store_time);
         }
+    }
+
+    /// Returns the store time of the last entry that a recovery kept, or 0 if there was none at feature level 8.
+    pub(crate) fn recovered_until(&self) -> u64 {
+        let deleted = self.subscriptions.deleted_groups.range(MARKER_PREFIX.to_owned()..);
+        deleted
+            .take_while(|(name, _)| name.starts_with(MARKER_PREFIX))
+            .map(|(_, time)| *time)
+            .max()
+            .unwrap_or(0)
     }
 
     pub(crate) fn group_deleted_at(&self, name: &str) -> Option<u64> {
