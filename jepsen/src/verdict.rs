@@ -55,9 +55,10 @@ pub(crate) fn check_recorded(
 #[doc(hidden)]
 pub fn has_violation(dir: &Path) -> bool {
     let dirs = Workload::all().iter().map(|workload| dir.join(workload.name)).chain([dir.to_owned()]);
-    let mut histories = dirs.flat_map(|dir| History::read(&dir.join("history.jsonl")));
-    histories
-        .any(|history| crate::checker::check(&history).is_ok_and(|report| report.verdict == Verdict::Invalid))
+    let mut histories = dirs.flat_map(|dir| History::read_prefix(&dir.join("history.jsonl")));
+    histories.any(|(history, _)| {
+        crate::checker::check(&history).is_ok_and(|report| report.verdict == Verdict::Invalid)
+    })
 }
 
 pub(crate) fn word(verdict: Verdict) -> &'static str {
