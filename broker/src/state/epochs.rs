@@ -24,7 +24,7 @@ use super::catalog::SubscriptionGroup;
 use super::view::StateView;
 
 /// No request can create a group with this prefix.
-pub(super) const MARKER_PREFIX: &str = "rmq_sys_recovery.";
+const MARKER_PREFIX: &str = "rmq_sys_recovery.";
 const NUMBER_AT: u32 = 52;
 /// Keeps public offsets positive as a Java `long`. Later epochs differ only in their random bits.
 const NUMBER_MAX: u64 = 2_046;
@@ -82,11 +82,15 @@ impl StateView {
 
     /// Returns the epoch of the last recovery.
     pub(crate) fn recovery(&self) -> Option<Epoch> {
-        self.epochs().0.load()[1..].last().copied()
+        self.epochs().last_recovery()
     }
 }
 
 impl Epochs {
+    pub(super) fn last_recovery(&self) -> Option<Epoch> {
+        self.0.load()[1..].last().copied()
+    }
+
     /// Starts an epoch if the deleted group is a marker. Markers must arrive in log order.
     pub(super) fn observe(&self, deleted: &SubscriptionGroup) {
         if let Some((index, seed)) = parse_marker(deleted) {

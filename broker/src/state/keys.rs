@@ -18,6 +18,7 @@
 //! meta              "segment"                                 base offset of the active segment u64
 //!                   "due_time", "store_time"                  u64
 //!                   "floor"                                   physical offset u64, log index u64
+//!                   "recovery_purged"                         store time u64
 //!                   "delayed", "outcomes", "halves", "given_up"   entry count u64
 //!                   "member/", group, incarnation, client id  log index u64, store time u64, ConsumerRegistration
 //!                   "lock/", cursor key                       see `locks`
@@ -112,6 +113,7 @@ pub(crate) const SEGMENT: &[u8] = b"segment";
 pub(crate) const DUE_TIME: &[u8] = b"due_time";
 pub(crate) const STORE_TIME: &[u8] = b"store_time";
 pub(crate) const FLOOR: &[u8] = b"floor";
+pub(crate) const RECOVERY_PURGED: &[u8] = b"recovery_purged";
 pub(crate) const DELAYED_COUNT: &[u8] = b"delayed";
 pub(crate) const OUTCOMES_COUNT: &[u8] = b"outcomes";
 pub(crate) const HALVES_COUNT: &[u8] = b"halves";

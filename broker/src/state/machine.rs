@@ -324,7 +324,7 @@ impl Machine {
                 effects.marks.push(command);
                 ItemResult::default()
             }),
-            command::RETENTION => try_decoded(item, |command| self.retention(&command, batch, effects)),
+            command::RETENTION => try_decoded(item, |command| self.retention(&command, head, batch, effects)),
             command::TIME => decoded(item, |command: TimeCommand| {
                 self.retained.write().time(command.due_time, batch);
                 ItemResult::default()

@@ -231,6 +231,19 @@ fn a_purge_after_a_restore_still_fences_a_group_without_an_offset() {
 }
 
 #[test]
+fn a_purge_and_restart_still_fences_a_group_that_subscribed_after_the_restore() {
+    let node = Node::prepare(&["broker-a", "broker-b"]);
+    node.start();
+    node.restore(&node.back_up("backup"));
+    let mut lite = subscribe_elsewhere(&node);
+    lite.positions.insert(QUEUE, Position { next: 36, consumed: Some(36) });
+    let retained = refill_and_purge(&node);
+    node.cluster.stop("b1");
+    node.start();
+    assert_reads("lite", retained, || poll_java(&mut lite));
+}
+
+#[test]
 fn a_purge_of_a_recreated_topic_still_fences_a_group_without_an_offset() {
     let node = Node::prepare(&["broker-a", "broker-b"]);
     let mut lite = subscribe_elsewhere(&node);

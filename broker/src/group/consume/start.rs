@@ -188,7 +188,10 @@ impl ConsumeService {
             let from_latest = self.view.group_by_id(key.group.id).is_some_and(|group| group.from_latest);
             return Ok(Some(start.min(if from_latest { offset } else { reused })));
         }
-        if query.is_none() && offset > start && self.may_predate_reuse(key, start) {
+        if query.is_none()
+            && offset > start
+            && self.view.shared().deliveries.lock().predates_purge_of_reused(&key)
+        {
             return Ok(Some(start));
         }
         if !self.has_subscription(key) {
@@ -197,18 +200,6 @@ impl ConsumeService {
         }
         // The client library has chosen the end of the queue. Any other offset is the application's choice.
         Ok((offset > start && (is_push || query == Some(false))).then_some(start))
-    }
-
-    /// Returns whether a subscription may be older than a reuse of the queue's offsets. Its consumers can then hold stale
-    /// positions even after retention has passed [`first_reused`].
-    fn may_predate_reuse(&self, key: ProgressKey, start: u64) -> bool {
-        let owes_recreated_queue = key.queue.incarnation > 1 && start == self.view.queue_range(key.queue).0;
-        let shared = self.view.shared();
-        let deliveries = shared.deliveries.lock();
-        deliveries.subscription(key.subscription()).is_some_and(|state| {
-            owes_recreated_queue
-                || self.view.recovery().is_some() && state.since <= deliveries.recovered_until()
-        })
     }
 
     /// Like [`first_reused`], without blocking.

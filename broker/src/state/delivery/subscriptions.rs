@@ -12,9 +12,8 @@ use mq_store::{QueueId, State, WriteBatch};
 use prost::Message as _;
 
 use super::{Deliveries, Progress};
-use crate::state::epochs::MARKER_PREFIX;
 use crate::state::keys::{
-    GROUP_DELETED_PREFIX, KeyReader, META, ProgressKey, SUBSCRIPTION_PREFIX, SubscriptionKey,
+    GROUP_DELETED_PREFIX, KeyReader, META, ProgressKey, RECOVERY_PURGED, SUBSCRIPTION_PREFIX, SubscriptionKey,
 };
 use crate::state::types::{MachineError, load_prefix};
 
@@ -42,6 +41,8 @@ pub(super) struct Subscriptions {
     records: BTreeMap<SubscriptionKey, SubscriptionCommand>,
     /// The store time of each consumer group's last deletion, by `namespace%name`.
     deleted_groups: BTreeMap<String, u64>,
+    /// The store time at which retention last passed the start of a recovery epoch.
+    recovery_purged_at: Option<u64>,
 }
 
 impl Subscriptions {
@@ -56,6 +57,10 @@ impl Subscriptions {
         })?;
         load_prefix(state, META, GROUP_DELETED_PREFIX, |key, value| {
             loaded.deleted_groups.insert(str::from_utf8(key).ok()?.to_owned(), KeyReader(value).u64()?);
+            Some(())
+        })?;
+        load_prefix(state, META, RECOVERY_PURGED, |_, value| {
+            loaded.recovery_purged_at = Some(KeyReader(value).u64()?);
             Some(())
         })?;
         Ok(loaded)
@@ -153,14 +158,20 @@ impl Deliveries {
         }
     }
 
-    /// Returns the store time of the last entry that a recovery kept, or 0 if there was none at feature level 8.
-    pub(crate) fn recovered_until(&self) -> u64 {
-        let deleted = self.subscriptions.deleted_groups.range(MARKER_PREFIX.to_owned()..);
-        deleted
-            .take_while(|(name, _)| name.starts_with(MARKER_PREFIX))
-            .map(|(_, time)| *time)
-            .max()
-            .unwrap_or(0)
+    /// Records that retention has passed the start of a recovery epoch.
+    pub(crate) fn record_recovery_purge(&mut self, store_time: u64, batch: &mut WriteBatch) {
+        if self.records_subscriptions {
+            batch.put(META, RECOVERY_PURGED, &store_time.to_be_bytes());
+            self.subscriptions.recovery_purged_at = Some(store_time);
+        }
+    }
+
+    /// Returns whether a subscription is older than the purge of a queue's first reused offset. Its consumers may then still hold
+    /// positions from before the recovery or the topic's recreation.
+    pub(crate) fn predates_purge_of_reused(&self, key: &ProgressKey) -> bool {
+        let since = self.subscription(key.subscription()).map(|state| state.since);
+        since.zip(self.subscriptions.recovery_purged_at).is_some_and(|(since, purged_at)| since <= purged_at)
+            || key.queue.incarnation > 1 && self.recorded_start(key) == Some(0)
     }
 
     pub(crate) fn group_deleted_at(&self, name: &str) -> Option<u64> {

@@ -91,11 +91,12 @@ impl Machine {
     pub(super) fn retention(
         &mut self,
         command: &RetentionCommand,
+        head: FrameHead,
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
-        let rises = command.offset > self.retained.read().floor().offset.0;
-        if rises && self.is_pinned_below(LogOffset(command.offset))? {
+        let before = self.retained.read().floor().offset.0;
+        if command.offset > before && self.is_pinned_below(LogOffset(command.offset))? {
             return Ok(code_only(Code::StillNeeded));
         }
         let mut retained = self.retained.write();
@@ -111,6 +112,15 @@ impl Machine {
         };
         effects.floor = raised.or(effects.floor);
         let LogFloor { offset, index } = retained.floor();
+        drop(retained);
+        if self
+            .groups
+            .epochs
+            .last_recovery()
+            .is_some_and(|epoch| (before..offset.0).contains(&epoch.first_offset))
+        {
+            self.deliveries.lock().record_recovery_purge(head.store_time, batch);
+        }
         let result = RetentionResult { changed: raised.is_some(), offset: offset.0, index: index.0 };
         Ok(ItemResult { retention: Some(result), ..ItemResult::default() })
     }
