@@ -14,7 +14,7 @@ use super::routing::lookup;
 use super::settle::subscription;
 use super::subscriptions::Coverage;
 use super::{BrokerService, validate};
-use crate::group::consume::{ConsumeService, Filter, Mode, QueueName, QueueRead, ResetTo};
+use crate::group::consume::{ConsumeService, Correction, Filter, Mode, QueueName, QueueRead, ResetTo};
 use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, Delivery, Error, ErrorCode, RequestContext, Resource, Result};
 use crate::state::keys::ProgressKey;
@@ -54,15 +54,21 @@ impl GroupQueue {
         consumer.progress_key(subscription(&self.group, &self.topic), self.queue)
     }
 
-    /// Sets the cursor and redirects the group's consumers to it.
+    /// Sets the cursor and redirects the group's consumers to it, on behalf of one that is at `position`.
     async fn fence(
         &self,
         consumer: &ConsumeService,
-        offset: u64,
+        correction: Correction,
+        position: u64,
+        is_push: bool,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         let names = subscription(&self.group, &self.topic);
-        consumer.reset(names, Some(self.queue), ResetTo::Offset(offset), deadline).await.map(drop)
+        consumer.reset(names, Some(self.queue), ResetTo::Offset(correction.offset), deadline).await?;
+        if correction.is_stale && !is_push {
+            consumer.record_stale_position(self.key(consumer)?, position);
+        }
+        Ok(())
     }
 
     /// Fences the group if a consumer at `offset` would miss messages.
@@ -76,7 +82,7 @@ impl GroupQueue {
     ) -> Result<(), BrokerError> {
         let group = (self.group.name.as_str(), self.key(consumer)?);
         match consumer.corrected_start(group, cx.client.address, offset, is_push, deadline).await? {
-            Some(start) => self.fence(consumer, start, deadline).await,
+            Some(correction) => self.fence(consumer, correction, offset, is_push, deadline).await,
             None => Ok(()),
         }
     }
@@ -399,7 +405,10 @@ impl<'a> Attempt<'a> {
         // The topic was recreated or the broker group recovered. The consumer has seen none of the new
         // messages, and commits its old offset for a while, so this needs a fence.
         let restart = self.open.consumer.cursor(key).map_or(min, |cursor| cursor.offset);
-        self.pull.source.fence(&self.open.consumer, restart, self.cx.respond_by()).await?;
+        let (RemotingPull { source, offset, .. }, deadline) = (self.pull, self.cx.respond_by());
+        source
+            .fence(&self.open.consumer, Correction::stale(restart), *offset, self.is_push, deadline)
+            .await?;
         Ok(restart)
     }
 

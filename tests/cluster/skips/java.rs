@@ -117,6 +117,14 @@ impl<'a> JavaConsumer<'a> {
         pulled
     }
 
+    /// Pulls like the background thread of a lite pull consumer whose application does not poll.
+    pub fn prefetch(&mut self, id: QueueId, batch: u8) -> Pulled {
+        let consumed = self.position(id).consumed;
+        let pulled = self.pull(id, batch);
+        self.positions.insert(id, Position { next: pulled.offsets.end, consumed });
+        pulled
+    }
+
     fn try_pull(&mut self, id: QueueId, batch: u8) -> Option<Pulled> {
         let (Position { next: offset, mut consumed }, is_push) =
             (self.position(id), self.style == Style::Push);

@@ -277,6 +277,39 @@ fn an_offset_query_of_another_client_still_fences_a_group_without_an_offset() {
     assert_reads("newer", 220..=224, || poll_java(&mut newer));
 }
 
+/// Lets a lite pull consumer read 10 messages that `discard` then removes, together with its offset. It prefetches the 15 that
+/// replace them, repeats its old commit and stops.
+fn check_stale_commit<T>(save: impl FnOnce(&Node) -> T, discard: impl FnOnce(&Node, T)) {
+    let node = Node::prepare(&["broker-a", "broker-b"]);
+    let mut lite = subscribe_elsewhere(&node);
+    let saved = save(&node);
+    send(&node, LOST);
+    assert_reads("lite", LOST, || poll_java(&mut lite));
+    discard(&node, saved);
+    send(&node, NEW);
+
+    lite.heartbeat(QUEUE.0);
+    assert_eq!(lite.prefetch(QUEUE, 32).offsets, 0..15);
+    assert_eq!(lite.commit(QUEUE), Some(10));
+    lite.stop();
+    assert_reads("lite", NEW, || poll_java(&mut lite));
+    assert_eq!(lite.stored_offset(QUEUE), Some(15));
+}
+
+#[test]
+fn a_stale_commit_skips_no_prefetched_message_after_a_restore() {
+    check_stale_commit(|node| node.back_up("backup"), |node, backup| _ = node.restore(&backup));
+}
+
+#[test]
+fn a_stale_commit_skips_no_prefetched_message_of_a_recreated_topic() {
+    let recreate = |node: &Node, ()| {
+        node.delete_copy(QUEUE.0);
+        node.admin(&format!("topic create -t {TOPIC} --broker-group broker-a --queues 1")).run();
+    };
+    check_stale_commit(|_| (), recreate);
+}
+
 #[test]
 fn a_consumer_that_insists_on_its_position_skips_with_the_reason_restore() {
     let node = start();

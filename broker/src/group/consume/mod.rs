@@ -51,7 +51,7 @@ pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
 pub(crate) use pull::QueueRead;
 pub use receive::Receive;
-pub(crate) use start::start_offset;
+pub(crate) use start::{Correction, start_offset};
 
 use crate::config::Limits;
 use crate::model::BrokerError;

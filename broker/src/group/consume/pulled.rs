@@ -36,8 +36,9 @@ struct Pulls {
     span: RangeInclusive<u64>,
     /// Ascending. The last range has no end.
     unread: Vec<Range<u64>>,
-    /// Where a pull consumer was before a recovery. It prefetches past that offset, and commits it until the application polls.
-    before_recovery: Option<u64>,
+    /// Where a pull consumer was before a recovery or the topic's recreation. It prefetches past that offset, and commits it until
+    /// the application polls.
+    stale_position: Option<u64>,
     /// The last consumer, if it keeps its own position and is not a member of the group.
     independent: Option<(String, Instant)>,
 }
@@ -45,7 +46,7 @@ struct Pulls {
 impl Pulls {
     fn new(Cursor { reset_index, offset, .. }: Cursor, first_unread: u64) -> Self {
         let unread = Vec::from_iter(Some(first_unread..u64::MAX));
-        Self { reset_index, span: offset..=offset, unread, before_recovery: None, independent: None }
+        Self { reset_index, span: offset..=offset, unread, stale_position: None, independent: None }
     }
 
     fn record(&mut self, pulled: Range<u64>) {
@@ -120,8 +121,15 @@ impl ConsumeService {
 
     /// Records the position of a pull consumer that a fence has redirected.
     pub(crate) fn record_redirection(&self, key: ProgressKey, offset: u64) {
-        if let Some(cursor) = self.cursor(key).filter(Cursor::is_fenced_by_recovery) {
-            self.pulled().entry(key, cursor).before_recovery.get_or_insert(offset);
+        if self.cursor(key).is_some_and(|cursor| cursor.is_fenced_by_recovery()) {
+            self.record_stale_position(key, offset);
+        }
+    }
+
+    /// Records a position that a pull consumer has kept across a recovery or the topic's recreation.
+    pub(crate) fn record_stale_position(&self, key: ProgressKey, offset: u64) {
+        if let Some(cursor) = self.cursor(key) {
+            self.pulled().entry(key, cursor).stale_position.get_or_insert(offset);
         }
     }
 
@@ -136,10 +144,11 @@ impl ConsumeService {
         let is_pulled = pulls.span.contains(&offset);
         // Otherwise an earlier leader may have served the messages, and the consumer's next pull will show it.
         let follows_unread = pulls.unread.iter().any(|range| range.contains(&offset.saturating_sub(1)));
-        if !is_pulled && follows_unread && !is_push && cursor.moved == Some(Moved::ByRecovery) {
-            pulls.before_recovery = Some(offset);
+        let may_be_stale = cursor.moved == Some(Moved::ByRecovery) || pulls.stale_position.is_some();
+        if !is_pulled && follows_unread && !is_push && may_be_stale {
+            pulls.stale_position = Some(offset);
         }
-        is_pulled && pulls.before_recovery != Some(offset)
+        is_pulled && pulls.stale_position != Some(offset)
     }
 
     /// Encodes a commit, together with the unread messages that it would pass.

@@ -59,6 +59,24 @@ impl Default for Queries {
     }
 }
 
+/// The offset at which to fence a remoting consumer that could miss messages.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Correction {
+    pub offset: u64,
+    /// The consumer's position may date from before a recovery or the topic's recreation.
+    pub is_stale: bool,
+}
+
+impl Correction {
+    pub(crate) fn stale(offset: u64) -> Self {
+        Self { offset, is_stale: true }
+    }
+
+    pub(crate) fn current(offset: u64) -> Self {
+        Self { offset, is_stale: false }
+    }
+}
+
 /// Returns the first offset that a group without a cursor is owed. Blocks on disk.
 pub(crate) fn start_offset(
     view: &StateView,
@@ -188,7 +206,7 @@ impl ConsumeService {
         self.queries.0.lock().peek(&(group.to_owned(), queue)).map(|query| query.has_offset)
     }
 
-    /// Returns the offset at which to fence a remoting consumer that is at `offset`, if that could make it miss messages.
+    /// Returns the correction for a remoting consumer that is at `offset`, if that could make it miss messages.
     pub(crate) async fn corrected_start(
         &self,
         (group, key): (&str, ProgressKey),
@@ -196,13 +214,13 @@ impl ConsumeService {
         offset: u64,
         is_push: bool,
         deadline: Instant,
-    ) -> Result<Option<u64>, BrokerError> {
+    ) -> Result<Option<Correction>, BrokerError> {
         // Below feature level 8, apply fences nothing at a recovery.
         let unfenced = self.view.recovery().filter(|_| !self.view.records_subscriptions());
         if let Some(cursor) = self.cursor(key) {
             let is_doubtful = offset >= cursor.offset
                 && unfenced.is_some_and(|epoch| cursor.reset_index < epoch.first_index);
-            return Ok(is_doubtful.then_some(cursor.offset));
+            return Ok(is_doubtful.then_some(Correction::stale(cursor.offset)));
         }
         let (start, query) = (self.start(key, deadline).await?, self.offset_query(group, key.queue));
         let may_be_stale = !self.queries.has_client(group, key.queue, client);
@@ -212,20 +230,20 @@ impl ConsumeService {
         {
             // The subscription may be younger than the messages, unless the operator has chosen its start.
             let from_latest = self.view.group_by_id(key.group.id).is_some_and(|group| group.from_latest);
-            return Ok(Some(start.min(if from_latest { offset } else { reused })));
+            return Ok(Some(Correction::stale(start.min(if from_latest { offset } else { reused }))));
         }
         if may_be_stale
             && offset > start
             && self.view.shared().deliveries.lock().predates_purge_of_reused(&key)
         {
-            return Ok(Some(start));
+            return Ok(Some(Correction::stale(start)));
         }
         if !self.has_subscription(key) {
             // Marks the cursor as newer than the recovery.
-            return Ok(unfenced.map(|_| offset.min(self.view.queue_range(key.queue).1)));
+            return Ok(unfenced.map(|_| Correction::current(offset.min(self.view.queue_range(key.queue).1))));
         }
         // The client library has chosen the end of the queue. Any other offset is the application's choice.
-        Ok((offset > start && (is_push || query == Some(false))).then_some(start))
+        Ok((offset > start && (is_push || query == Some(false))).then_some(Correction::current(start)))
     }
 
     /// Like [`first_reused`], without blocking.
