@@ -76,17 +76,16 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Test(test) => {
             let settings = test.settings();
             let out = settings.as_ref().ok().map(|(settings, _)| settings.out.clone());
-            check_unfinished(
-                out,
-                run_with(settings, async |(settings, extras)| run::test_with(settings, extras).await),
-            )
+            verdict::supervise(out.as_deref(), || {
+                run_with(settings, async |(settings, extras)| run::test_with(settings, extras).await)
+            })
         }
         Command::Swarm(_) => unreachable!("parsed as a test"),
         Command::Doctor => block_on(doctor::run()),
         Command::Script(script) => {
             let settings = script_settings(script);
             let out = settings.as_ref().ok().map(|settings| settings.out.clone());
-            check_unfinished(out, run_with(settings, script::run))
+            verdict::supervise(out.as_deref(), || run_with(settings, script::run))
         }
         Command::Mutants(mutants) => run_with(mutants_settings(mutants), mutants::run),
         Command::Ledger(arguments) => arguments.run(),
@@ -121,17 +120,6 @@ fn run_with<S>(
             eprintln!("error: {error}");
             Ok(ExitCode::from(verdict::USAGE_ERROR))
         }
-    }
-}
-
-/// Lets a violation in the histories in `out` take precedence over an interruption.
-fn check_unfinished(out: Option<PathBuf>, result: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-    match (out, result) {
-        (Some(out), Err(error)) if verdict::has_violation(&out) => {
-            eprintln!("error: {error:#}; a history in {} is invalid; see `mqjepsen check`", out.display());
-            Ok(ExitCode::from(verdict::INVALID))
-        }
-        (_, result) => result,
     }
 }
 

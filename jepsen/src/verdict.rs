@@ -1,6 +1,7 @@
 //! Exit codes and the human-readable report of a run.
 
 use std::fmt::Write as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -51,9 +52,25 @@ pub(crate) fn check_recorded(
     }
 }
 
-/// Checks the histories of a run that did not finish.
+/// Calls `run`, and lets a violation in the histories in `out` take precedence over its error or panic.
 #[doc(hidden)]
-pub fn has_violation(dir: &Path) -> bool {
+pub fn supervise(
+    out: Option<&Path>,
+    run: impl FnOnce() -> anyhow::Result<ExitCode>,
+) -> anyhow::Result<ExitCode> {
+    let result =
+        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(anyhow::anyhow!("the harness panicked")));
+    match (out, result) {
+        (Some(out), Err(error)) if has_violation(out) => {
+            eprintln!("error: {error:#}; a history in {} is invalid; see `mqjepsen check`", out.display());
+            Ok(ExitCode::from(INVALID))
+        }
+        (_, result) => result,
+    }
+}
+
+/// Checks the histories of a run that did not finish.
+pub(crate) fn has_violation(dir: &Path) -> bool {
     let dirs = Workload::all().iter().map(|workload| dir.join(workload.name)).chain([dir.to_owned()]);
     let mut histories = dirs.flat_map(|dir| History::read_prefix(&dir.join("history.jsonl")));
     histories.any(|(history, _)| {
@@ -131,6 +148,8 @@ mod tests {
             let (verdict, written) = check_recorded(&recorder, true, &dir.path().join("missing"));
             assert!(written.is_err());
             assert_eq!(conclude(verdict, written).ok(), expected);
+            assert_eq!(supervise(Some(dir.path()), || anyhow::bail!("interrupted")).ok(), expected);
+            assert_eq!(supervise(Some(dir.path()), || panic!("a bug in the harness")).ok(), expected);
         }
     }
 }

@@ -77,11 +77,16 @@ pub fn run(settings: &Settings) -> anyhow::Result<ExitCode> {
         let began = Instant::now();
         let exit = run_batch(settings, cuts, seed, &out)?;
         let seconds = began.elapsed().as_secs();
-        ledger.add(&RunRecord { test_case: TEST_CASE, seed: Some(seed), count: cuts, seconds, exit })?;
+        let written =
+            ledger.add(&RunRecord { test_case: TEST_CASE, seed: Some(seed), count: cuts, seconds, exit });
         if exit != i32::from(verdict::VALID) {
             println!("kept     {}", out.display());
+            if let Err(error) = written {
+                eprintln!("warning: {error:#}");
+            }
             return Ok(ExitCode::from(u8::try_from(exit).unwrap_or(verdict::HARNESS_FAILURE)));
         }
+        written?;
         std::fs::remove_dir_all(&out).with_context(|| out.display().to_string())?;
         done += cuts;
         println!("done     {done} of {} power cuts", settings.count);
