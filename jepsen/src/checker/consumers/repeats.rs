@@ -1,6 +1,6 @@
 //! Checks that a receive that is repeated with the same attempt id gets the same deliveries (`repeat-differs`).
 //!
-//! It may get further messages. Around an election it may also get none at all, from a deposed leader.
+//! It may get further messages. It may get none at all from a deposed leader, or if the broker reports an unknown outcome.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,8 @@ pub(in crate::checker) fn check(history: &History, operations: &[Operation], fin
         if op.outcome != Outcome::Ok {
             continue;
         }
-        if receive.messages.is_empty() && elections.iter().any(|at| at.abs_diff(op.start) <= DEPOSED_NS) {
+        let near_election = || elections.iter().any(|at| at.abs_diff(op.start) <= DEPOSED_NS);
+        if receive.messages.is_empty() && (receive.truncated || near_election()) {
             excused += 1;
             continue;
         }
