@@ -30,7 +30,6 @@ pub struct CheckStream {
     commands: Streaming<v2::TelemetryCommand>,
     /// Keeps the stream open.
     _open: mpsc::Sender<v2::TelemetryCommand>,
-    session: Session,
 }
 
 /// A transaction check from the broker.
@@ -100,18 +99,21 @@ impl Session {
         let command = v2::TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
         open.send(command).await.map_err(RequestError::connect)?;
         let commands = with_timeout(self.client.telemetry(request)).await?;
-        Ok(CheckStream { commands, _open: open, session: self.clone() })
+        Ok(CheckStream { commands, _open: open })
+    }
+
+    /// Returns a check that has arrived over remoting. The first call registers the session as a producer.
+    pub(crate) async fn remoting_check(&self) -> Result<Option<TransactionCheck>, RequestError> {
+        match &self.remoting {
+            Some(producer) => producer.check().await,
+            None => Ok(None),
+        }
     }
 }
 
 impl CheckStream {
     /// Returns the next check, or `None` if none arrives shortly. An error ends the stream.
     pub async fn next(&mut self) -> Result<Option<TransactionCheck>, RequestError> {
-        if let Some(producer) = &self.session.remoting
-            && let Some(check) = producer.check().await?
-        {
-            return Ok(Some(check));
-        }
         let Ok(command) = tokio::time::timeout(POLL_TIMEOUT, self.commands.message()).await else {
             return Ok(None);
         };

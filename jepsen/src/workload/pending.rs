@@ -239,7 +239,7 @@ impl Worker {
         }
     }
 
-    /// Receives transaction checks as a producer connected to `member`.
+    /// Receives transaction checks as a gRPC producer connected to `member`.
     async fn receive_checks(mut self, member: usize) {
         let mut stream: Option<CheckStream> = None;
         while !self.shared.stop.load(Ordering::Relaxed) {
@@ -258,6 +258,20 @@ impl Worker {
                 Ok(Some(check)) => self.shared.on_check(check),
                 Ok(None) => {}
                 Err(_) => stream = None,
+            }
+        }
+    }
+
+    /// Like [`Self::receive_checks`] over remoting. One task for both protocols would fall behind on one of them.
+    async fn receive_remoting_checks(mut self, member: usize) {
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            let received = async { self.session(member).await?.remoting_check().await }.await;
+            if received.is_err() {
+                self.client.renew();
+            }
+            match received {
+                Ok(Some(check)) => self.shared.on_check(check),
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -314,11 +328,14 @@ impl Load {
         }
         if plan.kind == PendingKind::Transaction {
             let members = plan.log.members.len();
-            let numbers = (first + CHECK_HANDLERS, (members * (1 + RESOLVERS_PER_MEMBER)) as u64);
+            let numbers = (first + CHECK_HANDLERS, (members * (2 + RESOLVERS_PER_MEMBER)) as u64);
             let mut workers =
                 (0..).map(|index| Worker::new(&shared, &format!("{phase}-asked"), index, numbers));
             for (member, worker) in (0..members).zip(&mut workers) {
                 tasks.spawn(worker.receive_checks(member));
+            }
+            for (member, worker) in (0..members).zip(&mut workers) {
+                tasks.spawn(worker.receive_remoting_checks(member));
             }
             for worker in workers.take(members * RESOLVERS_PER_MEMBER) {
                 tasks.spawn(worker.resolve_checks());
