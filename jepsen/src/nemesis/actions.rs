@@ -240,7 +240,10 @@ impl Nemesis {
     /// Loses the latest writes, rebuilds the cluster on one machine, and adds the others again.
     async fn rewind(&self, action: Action, turn: usize, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
         let (cluster, switch) = (&*self.cluster, self.cluster.machines()?.switch());
-        let (nodes, views) = (Vec::from_iter(cluster.nodes()), self.observer.all().await);
+        let (nodes, mut members) = (Vec::from_iter(cluster.nodes()), Vec::new());
+        for group in cluster.broker_groups.iter().map(String::as_str).chain([NAME_GROUP]) {
+            members.extend(self.observer.wait_for_leader(group, RECOVERY_TIMEOUT).await?.group.members);
+        }
         let survivors = cluster.machine(nodes.choose(random).context("no node")?);
         let backup = cluster.dir().join(format!("backup-{turn}")).display().to_string();
         let _held = cluster.timeline.hold_clients().await;
@@ -271,8 +274,8 @@ impl Nemesis {
         cluster.timeline.end_loss();
         self.restart(&survivors).await?;
         for node in nodes.iter().filter(|node| !survivors.contains(node)) {
-            let mut members = views.iter().flat_map(|view| &view.group.members);
-            let address = &members.find(|member| member.node == *node).context("not a member")?.raft_address;
+            let address =
+                &members.iter().find(|member| member.node == *node).context("not a member")?.raft_address;
             cluster.start_wiped(node).await?;
             let mut command = vec!["joinNode", "--node", node, "--raftAddr", address];
             command.extend(node.starts_with('n').then_some("--nameServers"));
