@@ -1,7 +1,8 @@
 """Checks that a run varied every field of every data-path request:  check-requests.py RUN_DIR/requests.jsonl
 
 The gRPC requests and fields come from the .proto files. Remoting has no schema, so its requests come from the table of
-codes, and its fields are those that the broker's front end reads. requests.toml gives a reason for each exception.
+codes, and its fields are those that the broker's front end reads. A header field must vary in each request that
+carries it. requests.toml gives a reason for each exception.
 """
 
 import fnmatch
@@ -78,10 +79,12 @@ def gaps(trace: Path) -> set[str]:
             add_json(request["body"], values)
         elif name in METHODS:
             add_message(METHODS[name], bytes.fromhex(request["request"]), values)
-    for requests in headers.values():
-        for key in {key for fields in requests for key in fields}:
-            values[f"header.{key}"].update(fields.get(key, "") for fields in requests)
-    required = {*remoting_fields(), *(name for name in values if name[0].isupper())}
+    read = set(remoting_fields())
+    for code, requests in headers.items():
+        for key in {key for fields in requests for key in fields if f"header.{key}" in read}:
+            for owner in ("header", CODES[code]):
+                values[f"{owner}.{key}"].update(fields.get(key, "") for fields in requests)
+    required = {*read, *(name for name in values if name[0].isupper())}
     return unsent | {name for name in required if len(values[name]) < 2}
 
 

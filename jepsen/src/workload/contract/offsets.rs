@@ -166,23 +166,27 @@ pub(super) async fn time_search(c: &mut Actor) -> Step {
     }
     require!(times.iter().all(|times| times.is_sorted()), "order", "the store times are {times:?}");
     c.interlude().await;
-    let earliest = c.remoting(Retry::Safe, c.request(request::GET_EARLIEST_MSG_STORETIME, 1), &[]).await?;
-    same("earliest store time", earliest.number("timestamp")?, times[1][0])?;
+    for (queue, times) in (0..).zip(&times) {
+        let earliest =
+            c.remoting(Retry::Safe, c.request(request::GET_EARLIEST_MSG_STORETIME, queue), &[]).await?;
+        same("earliest store time", earliest.number("timestamp")?, times[0])?;
+    }
     let first_from = |queue: usize, time| times[queue].partition_point(|stored| *stored < time) as u64;
     let mut offsets = [0, 0];
     for round in 0..4 {
-        let time = c.pick(&times[0]) + c.random.random_range(0..3) - 1;
+        let searched = round % 2;
+        let time = c.pick(&times[searched]) + c.random.random_range(0..3) - 1;
         same(
             "offset at a time",
-            c.search(0, QueryOffsetPolicy::Timestamp, time).await?,
-            first_from(0, time),
+            c.search(searched as u32, QueryOffsetPolicy::Timestamp, time).await?,
+            first_from(searched, time),
         )?;
         let upper = c
-            .request(request::SEARCH_OFFSET_BY_TIMESTAMP, 0)
+            .request(request::SEARCH_OFFSET_BY_TIMESTAMP, searched as u32)
             .with("timestamp", time)
             .with("boundaryType", "UPPER");
         let found = c.remoting(Retry::Safe, upper, &[]).await?.number("offset")?;
-        same("last offset until a time", found, first_from(0, time + 1).saturating_sub(1))?;
+        same("last offset until a time", found, first_from(searched, time + 1).saturating_sub(1))?;
         let force = round == 0 || c.coin();
         let reset =
             c.request(request::INVOKE_BROKER_TO_RESET_OFFSET, 0).with("queueId", -1).with("group", &c.group);
