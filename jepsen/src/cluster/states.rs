@@ -11,7 +11,7 @@ const LOGGED: [(&str, &str); 11] = [
     ("snapshot installed", "follower installed the snapshot"),
     ("torn log tail truncated", "entries at the end of the log are incomplete or missing"),
     ("vote restricted after a loss", "this member votes normally"),
-    ("log repaired from a member", "repairing the log from another member"),
+    ("log repaired from a member", "repaired corrupt log range"),
     ("queue rebuilt from the log", "ConsumeQueue range is missing or corrupt"),
     ("log purged", "purged log segments"),
     ("pinned record relocated", "relocated pinned records"),

@@ -74,7 +74,11 @@ impl Swarm {
             ("stream", Some(Layout::ThreeGroups)) => vec![Action::Retire],
             _ => actions(first, layout, random),
         };
-        let faults = faults(seed, &actions, random);
+        let mut faults = faults(seed, &actions, random);
+        // A soak must also reach a repair of the log, which only some corrupt files cause.
+        if first == "log" && self.layout.is_some() && !faults.contains(&Class::File) {
+            faults[CLASSES_PER_RUN - 1] = Class::File;
+        }
         let mut workloads = vec![first, "contract"];
         // Retention and destructive actions exclude most workloads.
         if first == "retain" {
@@ -183,6 +187,15 @@ mod tests {
             seen.extend(classes);
         }
         assert_eq!(seen, Class::all().collect());
+    }
+
+    #[test]
+    fn a_soak_corrupts_files_in_every_run_of_the_log_workload() {
+        let swarm = Swarm { workload: Some("log".into()), layout: Some(Layout::Pair), rate: None };
+        for arguments in (0..50).map(|seed| swarm.arguments(seed)) {
+            let faults = arguments.iter().skip_while(|word| *word != "--nemesis").nth(1).expect("faults");
+            assert!(faults.split(',').any(|class| class == Class::File.name()), "{faults}");
+        }
     }
 
     #[test]
