@@ -3,9 +3,8 @@
 //! Exit codes of `test` and `check`: 0 valid, 1 invalid, 2 unknown, 3 harness failure, 64 usage error. `demo`
 //! exits with 1 if a message is lost, unexpected or reordered, or if replicas differ.
 
-use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{ExitCode, Stdio};
 
 use anyhow::Context;
 use clap::ValueEnum;
@@ -13,6 +12,7 @@ use clap::error::ErrorKind;
 use mq_jepsen::script::power_cuts;
 use mq_jepsen::sys::sandbox;
 use mq_jepsen::{checker, demo, doctor, gaps, history, mutants, run, script, soak, verdict};
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::signal::unix::SignalKind;
 
 mod cli;
@@ -30,11 +30,7 @@ fn main() -> ExitCode {
             return ExitCode::from(if is_help { verdict::VALID } else { verdict::USAGE_ERROR });
         }
     };
-    if let Err(error) = enter_sandbox(&cli.command) {
-        eprintln!("error: {error:#}");
-        return ExitCode::from(verdict::HARNESS_FAILURE);
-    }
-    match dispatch(cli.command) {
+    match run_sandboxed_if_needed(cli.command) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -43,21 +39,42 @@ fn main() -> ExitCode {
     }
 }
 
-/// Re-executes this program as PID 1 of a new sandbox if `command` needs one. Does not return in that case.
-fn enter_sandbox(command: &Command) -> anyhow::Result<()> {
-    let needs_sandbox = match command {
+fn run_sandboxed_if_needed(command: Command) -> anyhow::Result<ExitCode> {
+    let needs_sandbox = match &command {
         Command::Script(_) | Command::Doctor => true,
         Command::Test(test) => test.sandbox,
         _ => false,
     };
-    if !needs_sandbox {
-        return Ok(());
+    if needs_sandbox {
+        if !sandbox::inside() {
+            return runtime()?.block_on(rerun_in_sandbox());
+        }
+        sandbox::set_up()?;
     }
-    if sandbox::inside() {
-        return sandbox::set_up();
+    dispatch(command)
+}
+
+/// Runs this program again as PID 1 of a new sandbox, and passes SIGINT and SIGTERM on to it.
+async fn rerun_in_sandbox() -> anyhow::Result<ExitCode> {
+    let mut command = tokio::process::Command::from(sandbox::child_command(&std::env::current_exe()?)?);
+    // `unshare` blocks both signals, so they go to its process group.
+    command.args(std::env::args_os().skip(1)).stdin(Stdio::null()).process_group(0);
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut child = command.spawn().context("cannot run setpriv")?;
+    let group =
+        child.id().and_then(|id| Pid::from_raw(id.cast_signed())).context("the sandbox has no pid")?;
+    loop {
+        let signal = tokio::select! {
+            status = child.wait() => {
+                let code = status?.code().and_then(|code| u8::try_from(code).ok());
+                return Ok(ExitCode::from(code.unwrap_or(verdict::HARNESS_FAILURE)));
+            }
+            _ = interrupt.recv() => Signal::INT,
+            _ = terminate.recv() => Signal::TERM,
+        };
+        // The sandbox may have ended meanwhile.
+        let _ = kill_process_group(group, signal);
     }
-    let mut reexec = sandbox::command(&std::env::current_exe()?)?;
-    Err(reexec.args(std::env::args_os().skip(1)).exec()).context("cannot run unshare")
 }
 
 fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
@@ -215,9 +232,12 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()
 }
 
+fn listen(kind: SignalKind) -> anyhow::Result<tokio::signal::unix::Signal> {
+    tokio::signal::unix::signal(kind).context("cannot listen for signals")
+}
+
 /// Starts listening for SIGINT and SIGTERM. The future names the first that arrives.
 fn signal() -> anyhow::Result<impl Future<Output = &'static str>> {
-    let listen = |kind| tokio::signal::unix::signal(kind).context("cannot listen for signals");
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     Ok(async move {
         tokio::select! {

@@ -97,7 +97,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<ExitCode> {
 
 /// Runs one batch in a new sandbox.
 fn run_batch(settings: &Settings, cuts: u32, seed: u64, out: &Path) -> anyhow::Result<i32> {
-    let mut command = sandbox::command(&std::env::current_exe()?)?;
+    let mut command = sandbox::child_command(&std::env::current_exe()?)?;
     command.args(["script", &format!("power-cuts:{cuts}"), "--seed", &seed.to_string()]);
     command.arg("--out").arg(out).arg("--script").arg(&settings.script);
     if let Some(bin) = &settings.bin {
@@ -106,7 +106,7 @@ fn run_batch(settings: &Settings, cuts: u32, seed: u64, out: &Path) -> anyhow::R
     if let Some(timers) = &settings.timers {
         command.arg("--timers").arg(timers);
     }
-    let status = command.status().context("cannot run unshare")?;
+    let status = command.status().context("cannot run setpriv")?;
     Ok(status.code().unwrap_or_else(|| verdict::HARNESS_FAILURE.into()))
 }
 

@@ -3,9 +3,10 @@
 
 #![expect(clippy::disallowed_methods, reason = "the disk under test is written the plain way")]
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use mq_jepsen::sys::delay::SlowLinks;
 use mq_jepsen::sys::disk::{Disk, lost_bytes};
 use mq_jepsen::sys::sandbox;
 use mq_jepsen::sys::switch::{NETWORK, Switch, name};
+use rustix::process::{Pid, Signal, kill_process};
 
 fn run_inside(test: &str) {
     let program = std::env::current_exe().expect("own path");
@@ -44,6 +46,27 @@ fn a_power_cut_loses_only_unsynced_data() {
 #[test]
 fn a_frozen_disk_blocks_writes_and_a_full_one_fails_them() {
     run_inside("sandbox::inside_frozen_and_full");
+}
+
+#[test]
+fn a_signal_to_the_pid_of_a_sandboxed_run_ends_it() {
+    for (signal, reason) in [(Signal::INT, "interrupted"), (Signal::TERM, "terminated")] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (script, started) = (dir.path().join("cluster.sh"), dir.path().join("cluster.sh.started"));
+        std::fs::write(&script, "#!/bin/sh\ntouch \"$0.started\"\nexec sleep 20\n").expect("a script");
+        std::fs::set_permissions(&script, Permissions::from_mode(0o755)).expect("an executable script");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_mqjepsen"));
+        command.args(["test", "--sandbox", "--workload", "log", "--script"]).arg(script);
+        command.arg("--out").arg(dir.path().join("out")).stdout(Stdio::null()).stderr(Stdio::piped());
+        let mut run = command.spawn().expect("mqjepsen");
+        while !started.exists() && run.try_wait().expect("a status").is_none() {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        kill_process(Pid::from_child(&run), signal).expect("a running process");
+        let output = run.wait_with_output().expect("an exit");
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(3) && text.contains(reason), "{}: {text}", output.status);
+    }
 }
 
 struct Listening(Child);
