@@ -50,7 +50,10 @@ fn a_frozen_disk_blocks_writes_and_a_full_one_fails_them() {
 
 #[test]
 fn a_signal_to_the_pid_of_a_sandboxed_run_ends_it() {
-    for (signal, reason) in [(Signal::INT, "interrupted"), (Signal::TERM, "terminated")] {
+    // The script gets the signal too, and either exit may be reported.
+    for (signal, reasons) in
+        [(Signal::INT, ["interrupted", "SIGINT"]), (Signal::TERM, ["terminated", "SIGTERM"])]
+    {
         let dir = tempfile::tempdir().expect("a directory");
         let (script, started) = (dir.path().join("cluster.sh"), dir.path().join("cluster.sh.started"));
         std::fs::write(&script, "#!/bin/sh\ntouch \"$0.started\"\nexec sleep 20\n").expect("a script");
@@ -65,7 +68,8 @@ fn a_signal_to_the_pid_of_a_sandboxed_run_ends_it() {
         kill_process(Pid::from_child(&run), signal).expect("a running process");
         let output = run.wait_with_output().expect("an exit");
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(3) && text.contains(reason), "{}: {text}", output.status);
+        assert_eq!(output.status.code(), Some(3), "{text}");
+        assert!(reasons.iter().any(|reason| text.contains(reason)), "{text}");
     }
 }
 
