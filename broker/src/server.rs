@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::ports::{Listeners, Ports};
 pub(crate) use self::start::group_config;
-use crate::cluster::{acl, admin, registration};
+use crate::cluster::{acl, admin, name_server_discovery, registration};
 use crate::config::{Config, ConfigError};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
@@ -355,6 +355,9 @@ impl Services {
     fn spawn_routing_tasks(&self) {
         let BrokerService { cluster, tasks, .. } = &*self.service;
         tasks.spawn("routes", OnError::StopProcess, Arc::clone(&cluster.routes).run(tasks.token()));
+        let (groups, routes) = (Arc::clone(&cluster.groups), Arc::clone(&cluster.routes));
+        let run = name_server_discovery::run(groups, routes, Arc::clone(&cluster.forwarder), tasks.token());
+        tasks.spawn("name server discovery", OnError::StopProcess, run);
     }
 
     fn spawn_background_tasks(&self) {

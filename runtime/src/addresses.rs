@@ -34,12 +34,15 @@ impl Addresses {
         self.seeds.is_empty()
     }
 
-    /// Replaces the discovered addresses, unless `advertised` contains nothing but seeds.
+    /// Replaces the discovered addresses, unless `advertised` is empty.
     pub fn learn(&self, advertised: &[String]) {
         let new = |address: &&String| !address.is_empty() && !self.seeds.contains(address);
         let learned: Vec<String> = advertised.iter().filter(new).take(LEARNED_MAX).cloned().collect();
         let mut all = self.all.lock();
-        if !self.seeds.is_empty() && !learned.is_empty() && all[self.seeds.len()..] != learned {
+        if !self.seeds.is_empty()
+            && advertised.iter().any(|address| !address.is_empty())
+            && all[self.seeds.len()..] != learned
+        {
             *all = Arc::new(self.seeds.iter().cloned().chain(learned).collect());
         }
     }
@@ -62,6 +65,8 @@ mod tests {
         assert_eq!(*known.all(), ["a:1", "c:1"], "b was replaced");
         known.learn(&[]);
         assert_eq!(*known.all(), ["a:1", "c:1"], "an empty list is ignored");
+        known.learn(&strings(&["a:1"]));
+        assert_eq!(*known.all(), ["a:1"], "c was removed");
         let many: Vec<String> = (0..40).map(|n| format!("h{n}:1")).collect();
         known.learn(&many);
         assert_eq!(known.all().len(), 1 + LEARNED_MAX);

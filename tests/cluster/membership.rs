@@ -63,6 +63,26 @@ fn new_brokers_join_every_broker_group() {
 }
 
 #[test]
+fn a_broker_that_missed_the_replacement_of_every_name_server_finds_the_new_ones() {
+    let cluster = Cluster::builder().three_groups().start();
+    let outdated = std::fs::read_to_string(cluster.path("b2", "config.toml")).expect("b2 has settings");
+    for nodes in ["n1 n4", "n2 n5", "n3 n6"] {
+        cluster.script(&format!("replace-node {nodes}")).run();
+    }
+    cluster.stop("b2");
+    cluster.edit_config("b2", |_| outdated);
+    cluster.start_all();
+    cluster.admin("transferLeader --brokerName broker-a --member b2").run();
+    cluster.admin("topic create --topic later --queues 1").run();
+    wait_for("every group has registered the topic", TIMEOUT, || {
+        cluster
+            .admin("topic route --topic later")
+            .try_json()
+            .filter(|route| array(&route["groups"]).len() == 3)
+    });
+}
+
+#[test]
 fn replacing_nodes_under_load_loses_nothing() {
     let cluster = orders_cluster();
     let load = Load::start(&cluster, "orders", "live", 0, 50);

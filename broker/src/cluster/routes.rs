@@ -308,6 +308,22 @@ impl Routes {
         self.outage.reason()
     }
 
+    /// Returns the addresses of the name servers, or none during an outage.
+    pub(crate) fn reachable_name_servers(&self) -> Vec<String> {
+        let is_reachable = self.first_refresh.is_cancelled() && self.outage.reason().is_none();
+        if is_reachable { self.servers.addresses.all().to_vec() } else { Vec::new() }
+    }
+
+    /// Adds another broker's name servers, until one responds with the current list. Ignores a list without a known address,
+    /// which may be that of another cluster.
+    pub(super) fn adopt_name_servers(&self, addresses: &[String]) {
+        let known = self.servers.addresses.all();
+        if addresses.iter().any(|address| known.contains(address)) {
+            let new = addresses.iter().filter(|address| !known.contains(address));
+            self.servers.addresses.learn(&Vec::from_iter(new.chain(known.iter()).cloned()));
+        }
+    }
+
     /// Waits for the first refresh, which has a timeout. Until then every topic appears to be local only.
     pub async fn wait_for_first_refresh(&self) {
         if self.has_name_servers() {
@@ -597,6 +613,19 @@ mod tests {
         assert!(servers.request(deadline, second_responds).await.is_some(), "the discovered server responds");
         let known = servers.addresses.all();
         assert_eq!(*known, ["127.0.0.1:1", "127.0.0.1:2"]);
+    }
+
+    #[test]
+    fn adopts_only_name_servers_of_the_same_cluster() {
+        let list = |ports: &[u16]| Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}")));
+        let servers = NameServers::new(list(&[1]), Arc::new(Forwarder::new("b1".to_owned(), Duration::ZERO)));
+        let routes = Routes::new(Arc::new(servers), Box::new(|_| false));
+        routes.adopt_name_servers(&list(&[2, 3]));
+        assert_eq!(*routes.servers.addresses.all(), list(&[1]));
+        routes.adopt_name_servers(&list(&[1, 4]));
+        routes.adopt_name_servers(&list(&[1, 5]));
+        routes.adopt_name_servers(&list(&[1]));
+        assert_eq!(*routes.servers.addresses.all(), list(&[1, 5, 4]), "an outdated list removes nothing");
     }
 
     #[test]

@@ -54,6 +54,7 @@ impl AdminService {
                 disk_refuse_percent: self.disk.refuse_percent(),
                 disk_closed: self.disk.is_exhausted(),
                 warnings: self.broker.tls.warnings(),
+                name_servers: routes.reachable_name_servers(),
             })
         })
         .await
