@@ -48,7 +48,7 @@ groups:
             <= max by (cluster, group, consumer_group, topic) (max_over_time(raftmq_consumer_skipped_messages{reason="restore"}[1d] offset 1h))
         labels: {severity: critical}
         annotations:
-          summary: "A consumer of {{ $labels.consumer_group }} kept its position after a restore and skipped messages of {{ $labels.topic }}"
+          summary: "A consumer of {{ $labels.consumer_group }} kept its position after a restore or the topic's recreation and skipped messages of {{ $labels.topic }}"
           runbook: docs/guides/subscriptions.md#skipped-messages
       - alert: RaftMQContradictingFilters
         expr: max by (cluster, consumer_group, topic) (raftmq_contradicting_filters) > 1

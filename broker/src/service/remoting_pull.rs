@@ -54,20 +54,15 @@ impl GroupQueue {
         consumer.progress_key(subscription(&self.group, &self.topic), self.queue)
     }
 
-    /// Sets the cursor and redirects the group's consumers to it, on behalf of one that is at `position`.
+    /// Sets the cursor and redirects the group's consumers to it.
     async fn fence(
         &self,
         consumer: &ConsumeService,
-        correction: Correction,
-        position: u64,
-        is_push: bool,
+        Correction { offset, moved }: Correction,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         let names = subscription(&self.group, &self.topic);
-        consumer.reset(names, Some(self.queue), ResetTo::Offset(correction.offset), deadline).await?;
-        if correction.is_stale && !is_push {
-            consumer.record_stale_position(self.key(consumer)?, position);
-        }
+        consumer.move_cursors(names, Some(self.queue), ResetTo::Offset(offset), moved, deadline).await?;
         Ok(())
     }
 
@@ -82,7 +77,7 @@ impl GroupQueue {
     ) -> Result<(), BrokerError> {
         let group = (self.group.name.as_str(), self.key(consumer)?);
         match consumer.corrected_start(group, cx.client.address, offset, is_push, deadline).await? {
-            Some(correction) => self.fence(consumer, correction, offset, is_push, deadline).await,
+            Some(correction) => self.fence(consumer, correction, deadline).await,
             None => Ok(()),
         }
     }
@@ -398,17 +393,19 @@ impl<'a> Attempt<'a> {
         let Some(key) = self.key.filter(|_| self.is_member && self.pull.offset > suggested) else {
             return Ok(suggested);
         };
-        if !self.is_push && self.open.consumer.first_reused(key.queue, self.cx.respond_by()).await?.is_none()
-        {
+        let (consumer, deadline) = (&self.open.consumer, self.cx.respond_by());
+        let is_reused = consumer.first_reused(key.queue, deadline).await?.is_some();
+        if !self.is_push && !is_reused {
             return Ok(suggested);
         }
         // The topic was recreated or the broker group recovered. The consumer has seen none of the new
         // messages, and commits its old offset for a while, so this needs a fence.
-        let restart = self.open.consumer.cursor(key).map_or(min, |cursor| cursor.offset);
-        let (RemotingPull { source, offset, .. }, deadline) = (self.pull, self.cx.respond_by());
-        source
-            .fence(&self.open.consumer, Correction::stale(restart), *offset, self.is_push, deadline)
-            .await?;
+        let restart = consumer.cursor(key).map_or(min, |cursor| cursor.offset);
+        let correction = if is_reused { Correction::stale(restart) } else { Correction::current(restart) };
+        self.pull.source.fence(consumer, correction, deadline).await?;
+        if !self.is_push {
+            consumer.record_redirection(key, self.pull.offset);
+        }
         Ok(restart)
     }
 

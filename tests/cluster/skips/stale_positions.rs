@@ -278,8 +278,8 @@ fn an_offset_query_of_another_client_still_fences_a_group_without_an_offset() {
 }
 
 /// Lets a lite pull consumer read 10 messages that `discard` then removes, together with its offset. It prefetches the 15 that
-/// replace them, repeats its old commit and stops.
-fn check_stale_commit<T>(save: impl FnOnce(&Node) -> T, discard: impl FnOnce(&Node, T)) {
+/// replace them, repeats its old commit and stops. With `restart`, the broker restarts after an earlier such commit has set the fence.
+fn check_stale_commit<T>(restart: bool, save: impl FnOnce(&Node) -> T, discard: impl FnOnce(&Node, T)) {
     let node = Node::prepare(&["broker-a", "broker-b"]);
     let mut lite = subscribe_elsewhere(&node);
     let saved = save(&node);
@@ -289,6 +289,12 @@ fn check_stale_commit<T>(save: impl FnOnce(&Node) -> T, discard: impl FnOnce(&No
     send(&node, NEW);
 
     lite.heartbeat(QUEUE.0);
+    if restart {
+        assert_eq!(lite.commit(QUEUE), Some(10));
+        node.cluster.kill(&["b1"]);
+        node.start();
+        lite.heartbeat(QUEUE.0);
+    }
     assert_eq!(lite.prefetch(QUEUE, 32).offsets, 0..15);
     assert_eq!(lite.commit(QUEUE), Some(10));
     lite.stop();
@@ -298,7 +304,9 @@ fn check_stale_commit<T>(save: impl FnOnce(&Node) -> T, discard: impl FnOnce(&No
 
 #[test]
 fn a_stale_commit_skips_no_prefetched_message_after_a_restore() {
-    check_stale_commit(|node| node.back_up("backup"), |node, backup| _ = node.restore(&backup));
+    for restart in [false, true] {
+        check_stale_commit(restart, |node| node.back_up("backup"), |node, backup| _ = node.restore(&backup));
+    }
 }
 
 #[test]
@@ -307,7 +315,9 @@ fn a_stale_commit_skips_no_prefetched_message_of_a_recreated_topic() {
         node.delete_copy(QUEUE.0);
         node.admin(&format!("topic create -t {TOPIC} --broker-group broker-a --queues 1")).run();
     };
-    check_stale_commit(|_| (), recreate);
+    for restart in [false, true] {
+        check_stale_commit(restart, |_| (), recreate);
+    }
 }
 
 #[test]

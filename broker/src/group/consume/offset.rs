@@ -12,7 +12,7 @@ use super::ack::{encode_item, queue_ref};
 use super::read;
 use super::{ConsumeService, Subscription};
 use crate::model::BrokerError;
-use crate::state::delivery::Progress;
+use crate::state::delivery::{Moved, Progress};
 use crate::state::keys::ProgressKey;
 use crate::state::{StateView, Topic};
 
@@ -70,7 +70,7 @@ impl ConsumeService {
             self.cursor(key).filter(|cursor| cursor.is_fenced_by_recovery() && offset > cursor.offset)
         {
             let detail = format!(
-                "{offset} may date from before the broker group was recovered; pull from offset {} first, or reset the offset",
+                "{offset} may date from before the broker group was recovered or the topic recreated; pull from offset {} first, or reset the offset",
                 cursor.offset
             );
             return Err(BrokerError::OffsetOutOfRange { detail });
@@ -117,6 +117,18 @@ impl ConsumeService {
         to: ResetTo,
         deadline: Instant,
     ) -> Result<Vec<QueueReset>, BrokerError> {
+        self.move_cursors(subscription, queue, to, Moved::ByReset, deadline).await
+    }
+
+    /// Like [`Self::reset`], with the cause that the cursors record.
+    pub(crate) async fn move_cursors(
+        &self,
+        subscription: Subscription<'_>,
+        queue: Option<u32>,
+        to: ResetTo,
+        moved: Moved,
+        deadline: Instant,
+    ) -> Result<Vec<QueueReset>, BrokerError> {
         let term = self.leader_term()?;
         let resolved = self.resolve(subscription)?;
         let (key, topic) = (resolved.key(), resolved.topic);
@@ -138,9 +150,10 @@ impl ConsumeService {
         }
         let fences = self.raft.status().feature_level >= feature_level::REMOTING;
         let kind = if fences { command::RESET_OFFSET } else { command::COMMIT_OFFSET };
-        let items = resets
-            .iter()
-            .map(|reset| encode_item(kind, &commit_command(key.queue(reset.queue), reset.after)));
+        let items = resets.iter().map(|reset| {
+            let command = commit_command(key.queue(reset.queue), reset.after);
+            encode_item(kind, &CommitOffsetCommand { by_recovery: moved == Moved::ByRecovery, ..command })
+        });
         let results = self.propose(term, items.collect(), deadline).await?;
         for (reset, result) in resets.iter().zip(results) {
             self.check_commit(subscription, reset.queue, reset.after, &result)?;
@@ -213,6 +226,7 @@ fn commit_command(ProgressKey { group, queue }: ProgressKey, offset: u64) -> Com
         group_incarnation: group.incarnation,
         queue: Some(queue_ref(queue)),
         offset,
+        by_recovery: false,
     }
 }
 

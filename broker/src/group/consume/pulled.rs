@@ -121,14 +121,7 @@ impl ConsumeService {
 
     /// Records the position of a pull consumer that a fence has redirected.
     pub(crate) fn record_redirection(&self, key: ProgressKey, offset: u64) {
-        if self.cursor(key).is_some_and(|cursor| cursor.is_fenced_by_recovery()) {
-            self.record_stale_position(key, offset);
-        }
-    }
-
-    /// Records a position that a pull consumer has kept across a recovery or the topic's recreation.
-    pub(crate) fn record_stale_position(&self, key: ProgressKey, offset: u64) {
-        if let Some(cursor) = self.cursor(key) {
+        if let Some(cursor) = self.cursor(key).filter(Cursor::is_fenced_by_recovery) {
             self.pulled().entry(key, cursor).stale_position.get_or_insert(offset);
         }
     }
@@ -144,8 +137,7 @@ impl ConsumeService {
         let is_pulled = pulls.span.contains(&offset);
         // Otherwise an earlier leader may have served the messages, and the consumer's next pull will show it.
         let follows_unread = pulls.unread.iter().any(|range| range.contains(&offset.saturating_sub(1)));
-        let may_be_stale = cursor.moved == Some(Moved::ByRecovery) || pulls.stale_position.is_some();
-        if !is_pulled && follows_unread && !is_push && may_be_stale {
+        if !is_pulled && follows_unread && !is_push && cursor.moved == Some(Moved::ByRecovery) {
             pulls.stale_position = Some(offset);
         }
         is_pulled && pulls.stale_position != Some(offset)

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::{ConsumeService, first_stored_at, read};
 use crate::model::BrokerError;
+use crate::state::delivery::Moved;
 use crate::state::keys::ProgressKey;
 use crate::state::{StateView, SubscriptionGroup, Topic};
 
@@ -63,17 +64,17 @@ impl Default for Queries {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Correction {
     pub offset: u64,
-    /// The consumer's position may date from before a recovery or the topic's recreation.
-    pub is_stale: bool,
+    pub moved: Moved,
 }
 
 impl Correction {
+    /// For a position that may date from before a recovery or the topic's recreation.
     pub(crate) fn stale(offset: u64) -> Self {
-        Self { offset, is_stale: true }
+        Self { offset, moved: Moved::ByRecovery }
     }
 
     pub(crate) fn current(offset: u64) -> Self {
-        Self { offset, is_stale: false }
+        Self { offset, moved: Moved::ByReset }
     }
 }
 

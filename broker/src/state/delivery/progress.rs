@@ -13,7 +13,7 @@ use crate::state::keys::KeyReader;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Moved {
     ByReset = 0,
-    /// A restore or forced recovery.
+    /// A restore or forced recovery, or the return of a consumer with a position from before one or the topic's recreation.
     ByRecovery = 1,
 }
 

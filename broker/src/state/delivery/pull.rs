@@ -16,13 +16,14 @@ impl Deliveries {
         &mut self,
         key: ProgressKey,
         (min, offset): (u64, u64),
+        moved: Moved,
         index: u64,
         batch: &mut WriteBatch,
     ) {
         let skipped = self.owed(key, Some(min..offset));
         self.skips.add(key, &skipped, SkipReason::Reset, batch);
         self.set_cursor(key, offset, batch);
-        let moved = self.records_subscriptions.then_some(Moved::ByReset);
+        let moved = self.records_subscriptions.then_some(moved);
         self.update_cursor(key, batch, |progress| {
             (progress.reset_index, progress.fenced, progress.moved) = (index, true, moved);
         });

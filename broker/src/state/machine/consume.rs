@@ -8,7 +8,7 @@ use mq_protocol::cluster::{
 use mq_store::{QueueId, WriteBatch};
 
 use super::{Effects, Machine};
-use crate::state::delivery::Rules;
+use crate::state::delivery::{Moved, Rules};
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::types::LogTime;
 
@@ -132,7 +132,8 @@ impl Machine {
         effects: &mut Effects,
     ) -> Result<ItemResult, Code> {
         let (key, min, offset) = self.new_cursor(command)?;
-        self.deliveries.lock().reset(key, (min, offset), at.index, batch);
+        let moved = if command.by_recovery { Moved::ByRecovery } else { Moved::ByReset };
+        self.deliveries.lock().reset(key, (min, offset), moved, at.index, batch);
         effects.wake.insert(key.queue.topic_id);
         Ok(ItemResult::default())
     }

@@ -20,7 +20,16 @@ fn fixture() -> Fixture {
 }
 
 fn set_cursor(kind: u8, offset: u64) -> EncodedItem {
-    item(kind, &CommitOffsetCommand { group_id: 1, group_incarnation: 1, queue: queue_ref(0), offset })
+    item(
+        kind,
+        &CommitOffsetCommand {
+            group_id: 1,
+            group_incarnation: 1,
+            queue: queue_ref(0),
+            offset,
+            by_recovery: false,
+        },
+    )
 }
 
 fn commit(action: Action, offset: u64, reset_index: u64) -> EncodedItem {

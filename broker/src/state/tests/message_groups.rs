@@ -278,8 +278,13 @@ impl Model {
             }
             Step::Expire => self.fixture.lease += 2_000,
             Step::Reset(offset) => {
-                let reset =
-                    CommitOffsetCommand { group_id: 1, group_incarnation: 1, queue: queue_ref(0), offset };
+                let reset = CommitOffsetCommand {
+                    group_id: 1,
+                    group_incarnation: 1,
+                    queue: queue_ref(0),
+                    offset,
+                    by_recovery: false,
+                };
                 assert_eq!(self.fixture.apply_one(item(command::COMMIT_OFFSET, &reset)).code(), Code::Ok);
                 (self.owed, self.held) = ((offset.max(self.min)..MESSAGES).collect(), BTreeMap::new());
             }

@@ -159,7 +159,13 @@ fn offset_reset_invalidates_earlier_handles() {
     let mut fixture = fixture(4, false, 17);
     let first = delivered(&mut fixture, deliver(0, 3, &[0, 1, 2], &[])).index;
     let commit = |offset| {
-        let command = CommitOffsetCommand { group_id: 1, group_incarnation: 1, queue: queue_ref(0), offset };
+        let command = CommitOffsetCommand {
+            group_id: 1,
+            group_incarnation: 1,
+            queue: queue_ref(0),
+            offset,
+            by_recovery: false,
+        };
         item(command::COMMIT_OFFSET, &command)
     };
     assert_eq!(fixture.apply_one(commit(5)).code(), Code::OffsetAboveEnd);

@@ -298,6 +298,7 @@ impl Op {
                     group_incarnation: group.1,
                     queue: Some(queue),
                     offset,
+                    by_recovery: false,
                 };
                 item(command::COMMIT_OFFSET, &command)
             }
