@@ -205,6 +205,9 @@ impl Session {
             }
         }
         match status {
+            Some(status) if status.code == MESSAGE_NOT_FOUND && !complete => {
+                Err(RequestError::Unknown(Cause { code: status.code.to_string(), msg: status.message }))
+            }
             Some(status) if status.code == OK || status.code == MESSAGE_NOT_FOUND => {
                 let early = messages.is_empty() && began.elapsed() + POLL_SLACK < POLL;
                 Ok(ReceiveResponse { messages, truncated: early || !complete })

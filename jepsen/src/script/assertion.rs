@@ -258,17 +258,16 @@ impl Runner {
     /// Issues the `n`th request that `node` must reject.
     async fn request_to_reject(&self, service: Service, node: &str, n: usize) -> StepResult<Outcome> {
         let mut client = Client::new(&self.shared);
+        let definite = |request: &str, outcome| match outcome {
+            Outcome::Indeterminate => Err(StepError::Violation(
+                "hang",
+                format!("{node} returned an indeterminate {request} result"),
+            )),
+            outcome => Ok(outcome),
+        };
         Ok(match service {
-            Service::Send => match client.send(node, false).await {
-                Outcome::Indeterminate => {
-                    return Err(StepError::Violation(
-                        "hang",
-                        format!("{node} returned an indeterminate send result"),
-                    ));
-                }
-                outcome => outcome,
-            },
-            Service::Receive => client.receive(node).await.0,
+            Service::Send => definite("send", client.send(node, false).await)?,
+            Service::Receive => definite("receive", client.receive(node).await.0)?,
             Service::Ack => {
                 let message =
                     self.deliveries.get(n).ok_or_else(|| StepError::Unmet("nothing to ack".into()))?;

@@ -1,6 +1,6 @@
 //! Checks that a receive that is repeated with the same attempt id gets the same deliveries (`repeat-differs`).
 //!
-//! It may get further messages. It may get none at all from a deposed leader, or if the broker reports an unknown outcome.
+//! It may get further messages. Around an election it may also get none at all, from a deposed leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,8 +50,7 @@ pub(in crate::checker) fn check(history: &History, operations: &[Operation], fin
         if op.outcome != Outcome::Ok {
             continue;
         }
-        let near_election = || elections.iter().any(|at| at.abs_diff(op.start) <= DEPOSED_NS);
-        if receive.messages.is_empty() && (receive.truncated || near_election()) {
+        if receive.messages.is_empty() && elections.iter().any(|at| at.abs_diff(op.start) <= DEPOSED_NS) {
             excused += 1;
             continue;
         }
