@@ -26,6 +26,8 @@ SPEED_BOUNDS = os.environ.get("MQ_SPEED_BOUNDS") == "1"
 STARTUP_MS_MAX = {("python", "push"): float(os.environ.get("COMPAT_STARTUP_MS", 5000 if SPEED_BOUNDS else "inf"))}
 # From the first send that is confirmed again until a consumer receives again.
 RECEIVES_AGAIN_S_MAX = 10 if SPEED_BOUNDS else float("inf")
+# From the last confirmed send until everything is received. After a longer load, its duration is the limit.
+DRAIN_S_MAX = 60 if SPEED_BOUNDS else float("inf")
 # Between two confirmed sends when a leader is killed. The margin is for the wide test timers and a loaded machine.
 GAP_S_MAX = float(os.environ.get("COMPAT_GAP_S", 4 if SPEED_BOUNDS else "inf"))
 # What big_body sends and receives.
@@ -149,6 +151,9 @@ def judge_kills(folder, name, must_send):
                 problems.append(f"{client} {name}: no time at which its {consumer} consumer received again")
             elif after > RECEIVES_AGAIN_S_MAX:
                 problems.append(f"{client} {name}: its {consumer} consumer received again {after} s after sends were confirmed again")
+        load_s = max((row["t"] for row in lines(path) if "confirmed" in row and "t" in row), default=0)
+        if (drain_s := end["drained_after_s"] - load_s) > max(DRAIN_S_MAX, load_s):
+            problems.append(f"{client} {name}: its consumers caught up {drain_s:.0f} s after a load of {load_s:.0f} s")
         before = int((folder / f"{name}-{client}.before").read_text(encoding="utf-8"))
         if before < 1 or end["confirmed"] < before + 5:
             problems.append(f"{client} {name}: {before} of {end['confirmed']} messages were confirmed before the kill: it did not meet this client")
