@@ -88,7 +88,7 @@ class Client:
         self.family = name.partition("-")[0]
         self.ready = False
         self.workloads: dict[str, Workload] = {}
-        home = directory / name
+        self.home = home = directory / name
         home.mkdir()
         command = {
             "go": [program, "workload"],
@@ -112,6 +112,10 @@ class Client:
                         self.ready = True
                     case [time, kind, workload, *values] if time.isdigit() and line.endswith("\n"):
                         self.workloads[workload].record(int(time) / 1000, kind, values)
+
+    def log(self) -> str:
+        """Return the log of a Java client library."""
+        return "".join(path.read_text(errors="replace") for path in self.home.glob("logs/rocketmqlogs/*.log"))
 
     def command(self, *words: object) -> None:
         print(*words, file=self.process.stdin, flush=True)

@@ -1,5 +1,6 @@
 """Turns the events of a trial into figures, checks them against the targets and prints the tables."""
 
+import re
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -11,6 +12,7 @@ from clients import Delivery, Workload
 GAP_MAX_S = 1.0
 # By then a send that was in flight at the fault has reached the client's timeout of 3 s.
 IN_FLIGHT_TIMEOUT_S = 5.0
+JAVA_RETRIES = 2
 # Where a plain Java send survives the leader's death.
 TRANSPARENT_LAYOUTS = ("three-groups", "stable-address", "gateway")
 RESTARTED = "restarted consumer"
@@ -27,14 +29,24 @@ class Row:
     last_failure_s: float | None = None
     gap_s: float | None = None
     first_error: str = ""
+    # The failed sends that timed out on a connection whose reset the client had already seen.
+    missed_resets: int = 0
     # The broker group and the key of each further copy within one broker group.
     stored_twice: list[tuple[str, str]] = field(default_factory=list)
+    # The keys that were acknowledged before the fault, or too long after the longest gap to have been in flight during it.
+    undisturbed: set[str] = field(default_factory=set)
     violations: list[str] = field(default_factory=list)
 
 
 def longest_gap(times: Iterable[float], fault_time: float) -> float:
     """Return the longest interval between two events that ends after the fault."""
     return max((later - earlier for earlier, later in pairwise(sorted(times)) if later >= fault_time), default=float("inf"))
+
+
+def timeouts_after_reset(log: str) -> int:
+    """Count the requests that Java 5 left waiting on a broken connection. It does so if another thread has replaced the connection first."""
+    broken = set(re.findall(r"exceptionCaught channel\[.*?id=(\w+)\]", log))
+    return sum(channel in broken for channel in re.findall(r"wait response timeout exception, the channel\[.*?id=(\w+)\]", log))
 
 
 def of_producer(producer: Workload, stored: list[tuple[str, str]], fault_time: float) -> Row:
@@ -47,7 +59,12 @@ def of_producer(producer: Workload, stored: list[tuple[str, str]], fault_time: f
               gap_s=longest_gap((ack.time for ack in producer.acks), fault_time))
     if failures:
         row.last_failure_s, row.first_error = max(failure.time for failure in failures) - fault_time, failures[0].error
+        in_flight = sum("timeout" in failure.error and failure.time < fault_time + IN_FLIGHT_TIMEOUT_S for failure in failures)
+        row.missed_resets = min(in_flight, timeouts_after_reset(producer.client.log()))
     row.stored_twice = [message for message, copies in Counter(stored).items() for _ in range(1, copies)]
+    gaps = [(later - earlier, later) for earlier, later in pairwise(sorted(ack.time for ack in producer.acks)) if later >= fault_time]
+    _, recovery_time = max(gaps, default=(0.0, fault_time))
+    row.undisturbed = {ack.key for ack in producer.acks if not fault_time <= ack.time <= recovery_time + IN_FLIGHT_TIMEOUT_S}
     return row
 
 
@@ -93,16 +110,20 @@ def missed_targets(row: Row, layout: str, fault: str, check_gap: bool) -> Iterab
     # Here the sends that were in flight are retried on a new connection to the same broker group.
     reconnects = layout in ("stable-address", "haproxy") or fault == "gateway-restart"
     in_flight = len(set(row.stored_twice)) if row.workload == "async send" else 1
-    if len(row.stored_twice) > (in_flight if reconnects else 0):
+    allowed = in_flight if reconnects else 0
+    if fault == "no-majority" and row.workload == "sync send" and not row.client.startswith("go"):
+        # After one timeout Java closes the connection, and retries every send that was waiting on it over a new one.
+        allowed = sum(min(copies, JAVA_RETRIES) for (_, key), copies in Counter(row.stored_twice).items() if key not in row.undisturbed)
+    if len(row.stored_twice) > allowed:
         yield f"{len(row.stored_twice)} stored twice in one broker group, such as {row.stored_twice[0]}"
     if row.lost:
         yield f"{row.lost} acknowledged messages were lost or skipped"
     if row.workload == RESTARTED and row.duplicates:
         yield f"{row.duplicates} of {row.messages} committed messages were redelivered"
     transparent = fault == "kill" and layout in TRANSPARENT_LAYOUTS and row.workload == "sync send" and not row.client.startswith("go")
-    # The Java client occasionally misses a reset and waits for its timeout. The measurement reports that; the quick run must not depend on it.
+    # The Java client occasionally misses a reset. The log of Java 4 cannot show that, so the quick run allows one timeout without proof.
     missed_reset = row.failed == 1 and "timeout" in row.first_error and (row.last_failure_s or 0) < IN_FLIGHT_TIMEOUT_S
-    if row.failed and ((transparent and (check_gap or not missed_reset)) or fault == "stop"):
+    if row.failed and ((transparent and row.failed > row.missed_resets and (check_gap or not missed_reset)) or fault == "stop"):
         yield f"{row.failed} sends failed, the first with: {row.first_error[:400]}"
     if transparent and check_gap and row.gap_s is not None and row.gap_s > GAP_MAX_S:
         yield f"a gap of {row.gap_s:.2f} s; the limit is {GAP_MAX_S} s"

@@ -12,6 +12,7 @@ FAULT_TIME = 10.0
 def workload(mode: str, client: str = "java-5.5.0") -> Workload:
     program = Mock()
     program.name = client
+    program.log.return_value = ""
     return Workload(program, mode, mode)
 
 
@@ -57,11 +58,27 @@ class Producers(unittest.TestCase):
             row = results.of_producer(producer(10, 10.5), [*self.STORED, *copies], FAULT_TIME)
             self.assertEqual("stored twice" in missed(row, layout="stable-address"), expected)
 
+    def test_java_may_store_only_the_sends_of_an_outage_again(self) -> None:
+        stored = [("a", key) for key in "0123"]
+        for copies, expected in [("11", False), ("111", True), ("0", True), ("3", True)]:
+            row = results.of_producer(producer(9, 22, 25, 28), stored + [("a", key) for key in copies], FAULT_TIME)
+            self.assertEqual("stored twice" in missed(row, "one-group", "no-majority"), expected)
+
     def test_failed_sends(self) -> None:
         for client, fault, expected in [("java-4.9.8", "kill", True), ("go-master", "kill", False), ("go-master", "stop", True)]:
             failing = producer(10, 10.5, client=client)
             failing.failures = [Failure(12, "timeout")]
             self.assertEqual("1 sends failed" in missed(results.of_producer(failing, [*self.STORED], FAULT_TIME), fault=fault), expected)
+
+    def test_a_timeout_is_excused_only_on_a_connection_that_was_reset(self) -> None:
+        reset = "NETTY CLIENT PIPELINE: exceptionCaught channel[addr=127.0.0.1:1, id=0f2d]\n"
+        timeout = "invokeSync: wait response timeout exception, the channel[addr=127.0.0.1:1, id={}]\n"
+        for channels, time, expected in [(["0f2d"] * 2, 13, False), (["0f2d", "965f"], 13, True), (["0f2d"] * 2, 20, True)]:
+            failing = producer(10, 10.5)
+            failing.failures = [Failure(time, "timeout")] * 2
+            failing.client.log.return_value = reset + "".join(map(timeout.format, channels))
+            row = results.of_producer(failing, [*self.STORED], FAULT_TIME)
+            self.assertEqual("2 sends failed" in missed(row, "stable-address"), expected)
 
     def test_quick_run_allows_only_one_timeout_in_flight(self) -> None:
         for failures, expected in [([(13, "timeout")], 0), ([(13, "rejected")], 1), ([(20, "timeout")], 1), ([(13, "timeout")] * 2, 1)]:
