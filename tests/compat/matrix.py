@@ -26,7 +26,7 @@ SPEED_BOUNDS = os.environ.get("MQ_SPEED_BOUNDS") == "1"
 STARTUP_MS_MAX = {("python", "push"): float(os.environ.get("COMPAT_STARTUP_MS", 5000 if SPEED_BOUNDS else "inf"))}
 # From the first send that is confirmed again until a consumer receives again.
 RECEIVES_AGAIN_S_MAX = 10 if SPEED_BOUNDS else float("inf")
-# From the last confirmed send until everything is received. After a longer load, its duration is the limit.
+# From the last acknowledged send until everything is received. After a longer load, its duration is the limit.
 DRAIN_S_MAX = 60 if SPEED_BOUNDS else float("inf")
 # Between two confirmed sends when a leader is killed. The margin is for the wide test timers and a loaded machine.
 GAP_S_MAX = float(os.environ.get("COMPAT_GAP_S", 4 if SPEED_BOUNDS else "inf"))

@@ -38,9 +38,14 @@ class Row:
     violations: list[str] = field(default_factory=list)
 
 
+def longest_gap_and_end(times: Iterable[float], fault_time: float) -> tuple[float, float]:
+    """Return the length and the end of the longest interval between two events that ends after the fault."""
+    gaps = ((later - earlier, later) for earlier, later in pairwise(sorted(times)) if later >= fault_time)
+    return max(gaps, default=(float("inf"), fault_time))
+
+
 def longest_gap(times: Iterable[float], fault_time: float) -> float:
-    """Return the longest interval between two events that ends after the fault."""
-    return max((later - earlier for earlier, later in pairwise(sorted(times)) if later >= fault_time), default=float("inf"))
+    return longest_gap_and_end(times, fault_time)[0]
 
 
 def timeouts_after_reset(log: str) -> int:
@@ -54,16 +59,14 @@ def of_producer(producer: Workload, stored: list[tuple[str, str]], fault_time: f
     acked = {(ack.broker_group, ack.key) for ack in producer.acks}
     # A client that is starting can time out on a loaded machine.
     failures = [failure for failure in producer.failures if failure.time >= fault_time]
+    gap_s, recovery_time = longest_gap_and_end((ack.time for ack in producer.acks), fault_time)
     row = Row(producer.client.name, f"{producer.mode} send", len(acked), lost=len(acked - set(stored)),
-              duplicates=len(stored) - len({key for _, key in stored}), failed=len(failures),
-              gap_s=longest_gap((ack.time for ack in producer.acks), fault_time))
+              duplicates=len(stored) - len({key for _, key in stored}), failed=len(failures), gap_s=gap_s)
     if failures:
         row.last_failure_s, row.first_error = max(failure.time for failure in failures) - fault_time, failures[0].error
         in_flight = sum("timeout" in failure.error and failure.time < fault_time + IN_FLIGHT_TIMEOUT_S for failure in failures)
         row.missed_resets = min(in_flight, timeouts_after_reset(producer.client.log()))
     row.stored_twice = [message for message, copies in Counter(stored).items() for _ in range(1, copies)]
-    gaps = [(later - earlier, later) for earlier, later in pairwise(sorted(ack.time for ack in producer.acks)) if later >= fault_time]
-    _, recovery_time = max(gaps, default=(0.0, fault_time))
     row.undisturbed = {ack.key for ack in producer.acks if not fault_time <= ack.time <= recovery_time + IN_FLIGHT_TIMEOUT_S}
     return row
 
