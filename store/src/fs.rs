@@ -156,13 +156,48 @@ pub fn create_dir_durably(fs: &dyn FileSystem, path: &Path) -> Result<()> {
 }
 
 /// Writes and syncs a whole file, but not its directory entry. [`OpenMode::Create`] replaces old contents.
-pub(crate) fn write_file(fs: &dyn FileSystem, path: &Path, mode: OpenMode, bytes: &[u8]) -> Result<()> {
+#[doc(hidden)]
+pub fn write_file(fs: &dyn FileSystem, path: &Path, mode: OpenMode, bytes: &[u8]) -> Result<()> {
+    write_file_with(fs, path, mode, |file| file.write_at(&[IoSlice::new(bytes)], 0))
+}
+
+fn write_file_with<T>(
+    fs: &dyn FileSystem,
+    path: &Path,
+    mode: OpenMode,
+    write: impl FnOnce(&dyn File) -> Result<T>,
+) -> Result<T> {
     let file = fs.open(path, mode)?;
     if mode == OpenMode::Create {
         file.set_len(0)?;
     }
-    file.write_at(&[IoSlice::new(bytes)], 0)?;
-    file.sync_all()
+    let written = write(&*file)?;
+    file.sync_all()?;
+    Ok(written)
+}
+
+/// Creates or replaces a file atomically and durably. The temporary file is `path` with the extension `tmp`.
+#[doc(hidden)]
+pub fn replace_file(fs: &dyn FileSystem, path: &Path, bytes: &[u8]) -> Result<()> {
+    let write = |file: &dyn File| file.write_at(&[IoSlice::new(bytes)], 0);
+    replace_file_with(fs, path, &path.with_extension("tmp"), OpenMode::Create, write)
+}
+
+/// Like [`replace_file`], but `write` fills the empty file `temporary`, which must be in the directory of `path`.
+///
+/// An error or a crash can leave `temporary` behind. Each call writes all data again, so a failed sync is never retried.
+#[doc(hidden)]
+pub fn replace_file_with<T>(
+    fs: &dyn FileSystem,
+    path: &Path,
+    temporary: &Path,
+    mode: OpenMode,
+    write: impl FnOnce(&dyn File) -> Result<T>,
+) -> Result<T> {
+    let written = write_file_with(fs, temporary, mode, write)?;
+    fs.rename(temporary, path)?;
+    fs.sync_dir(parent(path).unwrap_or(Path::new(".")))?;
+    Ok(written)
 }
 
 /// Deletes a directory tree or a file.
@@ -173,4 +208,31 @@ pub(crate) fn remove_path(fs: &dyn FileSystem, path: &Path) -> Result<()> {
 /// Returns the parent directory, or `.` for a bare name.
 fn parent(path: &Path) -> Option<&Path> {
     path.parent().map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn content(fs: &dyn FileSystem, path: &Path) -> Vec<u8> {
+        let mut bytes = vec![0; 64];
+        let read = fs.open(path, OpenMode::Read).expect("opens").read_at(&mut bytes, 0).expect("reads");
+        bytes[..read].to_vec()
+    }
+
+    #[test]
+    fn replaced_file_is_old_or_new_after_any_failure() {
+        let path = Path::new("/file");
+        // The steps are truncate, write, sync, rename and sync the directory; later ones inject nothing.
+        for (step, seed) in (0..8).flat_map(|step| (0..20).map(move |seed| (step, seed))) {
+            let fs = CrashingFs::new();
+            replace_file(&fs, path, b"old").expect("creates");
+            write_file(&fs, Path::new("/file.tmp"), OpenMode::Create, b"left by a crash").expect("writes");
+            fs.fail(Failure::LostSync(step));
+            let replaced = replace_file(&fs, path, b"new");
+            assert_eq!(replaced.is_err(), fs.calls() > step, "no operation is retried");
+            let found = content(&fs.power_cut(seed), path);
+            assert!(found == b"new" || (replaced.is_err() && found == b"old"), "step {step}: {found:?}");
+        }
+    }
 }

@@ -18,7 +18,7 @@ use std::io::IoSlice;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use mq_store::fs::{OpenMode, create_dir_durably};
+use mq_store::fs::{OpenMode, create_dir_durably, replace_file, replace_file_with};
 use mq_store::{FileSystem, StoreError};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 
@@ -54,7 +54,7 @@ pub(super) fn load_or_generate<T>(
             let text = format!("{header}{}", generate(&names)?);
             create_dir_durably(fs, &private).map_err(write_error(&path))?;
             std::fs::set_permissions(&private, Permissions::from_mode(0o700)).map_err(failed)?;
-            write_atomically(fs, &private, &path, text.as_bytes(), Some(KEY_MODE))?;
+            save_key(fs, &path, &text).map_err(write_error(&path))?;
             text
         }
     };
@@ -62,7 +62,7 @@ pub(super) fn load_or_generate<T>(
     let certificate = public.join("certificate.pem");
     let without_key = text[header.len()..].split(KEY_HEADER).next().unwrap_or_default();
     if std::fs::read(&certificate).ok().as_deref() != Some(without_key.as_bytes()) {
-        write_atomically(fs, &public, &certificate, without_key.as_bytes(), None)?;
+        replace_file(fs, &certificate, without_key.as_bytes()).map_err(write_error(&certificate))?;
         tracing::info!(path = %certificate.display(), names = %names.join(","), "generated a self-signed TLS certificate");
     }
     Ok(loaded)
@@ -92,28 +92,14 @@ fn generate(names: &[String]) -> Result<String, TlsError> {
     Ok(format!("{}{}", certificate.pem(), key.serialize_pem()))
 }
 
-/// Replaces `path` atomically and durably. `mode` is set while the new file is still empty.
-fn write_atomically(
-    fs: &dyn FileSystem,
-    directory: &Path,
-    path: &Path,
-    content: &[u8],
-    mode: Option<u32>,
-) -> Result<(), TlsError> {
-    let write = || -> Result<(), StoreError> {
-        let temporary = path.with_extension("tmp");
-        let file = fs.open(&temporary, OpenMode::Create)?;
-        file.set_len(0)?;
-        if let Some(mode) = mode {
-            std::fs::set_permissions(&temporary, Permissions::from_mode(mode))
-                .map_err(|source| StoreError::io("chmod", &temporary, source))?;
-        }
-        file.write_at(&[IoSlice::new(content)], 0)?;
-        file.sync_all()?;
-        fs.rename(&temporary, path)?;
-        fs.sync_dir(directory)
-    };
-    write().map_err(write_error(path))
+/// Replaces the file with the key. Its mode is set while the new file is still empty.
+fn save_key(fs: &dyn FileSystem, path: &Path, text: &str) -> Result<(), StoreError> {
+    let temporary = path.with_extension("tmp");
+    replace_file_with(fs, path, &temporary, OpenMode::Create, |file| {
+        std::fs::set_permissions(&temporary, Permissions::from_mode(KEY_MODE))
+            .map_err(|source| StoreError::io("chmod", &temporary, source))?;
+        file.write_at(&[IoSlice::new(text.as_bytes())], 0)
+    })
 }
 
 fn write_error(path: &Path) -> impl FnOnce(StoreError) -> TlsError {

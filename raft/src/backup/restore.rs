@@ -13,7 +13,7 @@ use std::sync::Arc;
 use mq_protocol::backup::{self, MANIFEST, MANIFEST_BYTES_MAX};
 use mq_protocol::cluster::{BackupGroup, BackupManifest};
 use mq_runtime::random::Random;
-use mq_store::fs::create_dir_durably;
+use mq_store::fs::{OpenMode, create_dir_durably, write_file};
 use mq_store::{DataLock, EncodedItem, FileSystem, OsFileSystem, State, StoreError};
 
 use super::install::Installed;
@@ -144,11 +144,8 @@ impl Restore<'_> {
             return Err(format!("{} is not empty: it contains {name:?}{hint}", self.data.display()).into());
         }
         self.remove_groups(fs)?;
-        marker::write(
-            fs,
-            &path,
-            &String::from_iter(self.groups.iter().flat_map(|config| [config.group.as_str(), "\n"])),
-        )?;
+        let names = String::from_iter(self.groups.iter().flat_map(|config| [config.group.as_str(), "\n"]));
+        write_file(fs, &path, OpenMode::Create, names.as_bytes())?;
         Ok(fs.sync_dir(self.data)?)
     }
 

@@ -8,11 +8,10 @@
 //! member list is the fallback.
 
 use std::collections::BTreeMap;
-use std::io::IoSlice;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use mq_store::fs::OpenMode;
+use mq_store::fs::{OpenMode, replace_file};
 use mq_store::{GroupFiles, StoreError};
 
 use crate::config::NodeId;
@@ -38,15 +37,8 @@ fn path(files: &GroupFiles) -> PathBuf {
 
 /// Replaces the file atomically.
 pub(crate) fn save(files: &GroupFiles, members: &Members) -> Result<(), StoreError> {
-    let (fs, path) = (files.fs(), path(files));
-    let tmp = path.with_extension("tmp");
     let body = codec::encode(members);
-    let file = fs.open(&tmp, OpenMode::Create)?;
-    file.set_len(0)?;
-    file.write_at(&[IoSlice::new(&crc32c::crc32c(&body).to_le_bytes()), IoSlice::new(&body)], 0)?;
-    file.sync_all()?;
-    fs.rename(&tmp, &path)?;
-    fs.sync_dir(&files.dir().join("raft"))
+    replace_file(&**files.fs(), &path(files), &[&crc32c::crc32c(&body).to_le_bytes()[..], &body[..]].concat())
 }
 
 /// Reads the file. Returns an empty map if it is unusable.
@@ -77,6 +69,8 @@ pub(crate) fn load(files: &GroupFiles) -> BTreeMap<NodeId, KnownMember> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::IoSlice;
+
     use std::collections::BTreeSet;
     use std::sync::Arc;
 

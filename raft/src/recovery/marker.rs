@@ -1,9 +1,8 @@
 //! Small text files that record the state of a recovery.
 
-use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 
-use mq_store::fs::OpenMode;
+use mq_store::fs::{OpenMode, replace_file};
 use mq_store::{FileSystem, GroupFiles, StoreError};
 
 const BYTES_MAX: usize = 64 << 10;
@@ -17,12 +16,8 @@ fn dir(files: &GroupFiles) -> PathBuf {
 
 /// Replaces a group's marker atomically.
 pub(super) fn save(files: &GroupFiles, name: &str, text: &str) -> Result<(), StoreError> {
-    let (fs, path) = (files.fs(), dir(files).join(name));
     let _lock = SAVING.lock();
-    let temporary = path.with_extension("tmp");
-    write(&**fs, &temporary, text)?;
-    fs.rename(&temporary, &path)?;
-    fs.sync_dir(&dir(files))
+    replace_file(&**files.fs(), &dir(files).join(name), text.as_bytes())
 }
 
 pub(super) fn load(files: &GroupFiles, name: &str) -> Result<Option<String>, StoreError> {
@@ -36,14 +31,6 @@ pub(super) fn remove(files: &GroupFiles, name: &str) -> Result<(), StoreError> {
         fs.sync_dir(&dir(files))?;
     }
     Ok(())
-}
-
-/// Overwrites and syncs a file, but not its directory.
-pub(crate) fn write(fs: &dyn FileSystem, path: &Path, text: &str) -> Result<(), StoreError> {
-    let file = fs.open(path, OpenMode::Create)?;
-    file.set_len(0)?;
-    file.write_at(&[IoSlice::new(text.as_bytes())], 0)?;
-    file.sync_all()
 }
 
 /// Returns the text of a file, if it exists.

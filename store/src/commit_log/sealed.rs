@@ -21,7 +21,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use super::handle::Shared;
 use super::scan::Scanner;
 use crate::error::Result;
-use crate::fs::{OpenMode, create_dir_durably, write_file};
+use crate::fs::{create_dir_durably, replace_file};
 use crate::group_files::GroupFiles;
 use crate::log_index::{Frames, Mark};
 use crate::segment::Segment;
@@ -140,15 +140,7 @@ impl Sealed {
         if !sealed.matches(segment)? {
             return Ok(());
         }
-        let path = path_of(files, segment.base);
-        let fs = files.fs();
-        if let Some(dir) = path.parent() {
-            let tmp = path.with_extension("tmp");
-            write_file(&**fs, &tmp, OpenMode::Create, &sealed.encode())?;
-            fs.rename(&tmp, &path)?;
-            fs.sync_dir(dir)?;
-        }
-        Ok(())
+        replace_file(&**files.fs(), &path_of(files, segment.base), &sealed.encode())
     }
 }
 
@@ -241,6 +233,7 @@ mod tests {
     use std::io::IoSlice;
 
     use super::*;
+    use crate::fs::OpenMode;
 
     #[test]
     fn index_round_trips_and_detects_bit_flips_and_truncation() {

@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Buf;
 
 use super::IndexEntry;
-use crate::fs::{File, FileSystem, OpenMode};
+use crate::fs::{File, FileSystem, OpenMode, replace_file_with};
 use crate::{LogOffset, StoreError, checksum};
 
 const MAGIC: &[u8; 4] = b"MQIX";
@@ -205,9 +205,17 @@ pub(super) fn write(
 ) -> Result<IndexFile, StoreError> {
     let mut tmp = path.as_os_str().to_owned();
     tmp.push(".tmp");
-    let tmp = PathBuf::from(tmp);
-    let file = fs.open(&tmp, OpenMode::Create)?;
-    file.set_len(0)?;
+    let write = |file: &dyn File| write_entries(file, header, entries);
+    let header = replace_file_with(fs, path, Path::new(&tmp), OpenMode::Create, write)?;
+    Ok(IndexFile { path: path.to_path_buf(), header, map: Arc::default() })
+}
+
+/// Fills an empty file. Returns its header, which has the number of entries.
+fn write_entries(
+    file: &dyn File,
+    header: Header,
+    entries: impl Iterator<Item = Result<IndexEntry, StoreError>>,
+) -> Result<Header, StoreError> {
     let (mut bytes, mut at) = (Vec::with_capacity(WRITE), BLOCK as u64);
     let mut count = 0;
     for entry in entries {
@@ -232,10 +240,7 @@ pub(super) fn write(
     file.write_at(&[IoSlice::new(&bytes)], at)?;
     let header = Header { entries: count, ..header };
     file.write_at(&[IoSlice::new(&header.encode())], 0)?;
-    file.sync_all()?;
-    fs.rename(&tmp, path)?;
-    fs.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
-    Ok(IndexFile { path: path.to_path_buf(), header, map: Arc::default() })
+    Ok(header)
 }
 
 /// Pads and checksums the last block of `bytes`, which start at file offset `at`.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use mq_protocol::cluster::GetAclTableResponse;
 use mq_store::checksum::crc32c;
-use mq_store::fs::OpenMode;
+use mq_store::fs::{OpenMode, replace_file_with};
 use mq_store::{FileSystem, Result, StoreError};
 use prost::Message;
 
@@ -58,11 +58,9 @@ impl DiskCopy {
         let (temporary, body) = (self.data.join(TEMPORARY), table.encode_to_vec());
         let (version, checksum) = (VERSION.to_le_bytes(), crc32c(&body).to_le_bytes());
         self.remove_file(TEMPORARY)?;
-        let file = self.fs.open(&temporary, OpenMode::CreatePrivate)?;
-        file.write_at(&[&version[..], &checksum, &body].map(IoSlice::new), 0)?;
-        file.sync_all()?;
-        self.fs.rename(&temporary, &self.data.join(FILE))?;
-        self.fs.sync_dir(&self.data)
+        replace_file_with(&*self.fs, &self.data.join(FILE), &temporary, OpenMode::CreatePrivate, |file| {
+            file.write_at(&[&version[..], &checksum, &body].map(IoSlice::new), 0)
+        })
     }
 
     /// Deletes the copy, which needs no free space.

@@ -1,14 +1,12 @@
 //! Determines which entries the log may have lost at its end, and records that before recovery removes the evidence.
 
-use std::io::IoSlice;
-
 use super::Recovery;
 use super::stop::{ScanEnd, TornTail};
 use crate::commit_log::WRITE_BATCH_MAX;
 use crate::commit_log::flush_marker::EntryEnd;
 use crate::commit_log::frame::FRAME_HEADER_LEN;
 use crate::error::Result;
-use crate::fs::OpenMode;
+use crate::fs::replace_file;
 use crate::group_files::{GroupFiles, LostTail};
 use crate::segment::Segment;
 use crate::{EntryId, LogOffset};
@@ -82,17 +80,11 @@ pub(super) fn record(files: &GroupFiles, lost: LostTail) -> Result<()> {
 
 /// Copies corrupt bytes to `raft/corrupt-<offset>` before they are truncated: they may be the only copy of some messages.
 pub(super) fn keep_copy(files: &GroupFiles, segment: &Segment, from: LogOffset, to: LogOffset) -> Result<()> {
-    let (fs, dir) = (files.fs(), files.dir().join("raft"));
     if to <= from {
         return Ok(());
     }
     let path = files.quarantine_path(from)?;
-    let tmp = path.with_extension("tmp");
-    let file = fs.open(&tmp, OpenMode::Create)?;
-    file.write_at(&[IoSlice::new(&read(segment, from, to.0 - from.0)?)], 0)?;
-    file.sync_all()?;
-    fs.rename(&tmp, &path)?;
-    fs.sync_dir(&dir)?;
+    replace_file(&**files.fs(), &path, &read(segment, from, to.0 - from.0)?)?;
     tracing::warn!(path = %path.display(), "saved a copy of the corrupt end of the log");
     Ok(())
 }
