@@ -1,8 +1,6 @@
 //! `createCa` and `createCertificate`: a certificate authority in a directory, with ECDSA P-256 keys.
 
-use std::fmt::Display;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,6 +16,7 @@ use rustls::pki_types::DnsName;
 use serde_json::json;
 
 use crate::error::{CliError, CliResult};
+use crate::files::{at, create, replace, sync_dir};
 use crate::options::GlobalOptions;
 use crate::output;
 
@@ -230,31 +229,10 @@ fn read_ca(files: &Pair) -> CliResult<(Issuer<'static, KeyPair>, u64)> {
     Ok((Issuer::from_ca_cert_der(&pem.contents.as_slice().into(), key).map_err(at(path))?, expires_s))
 }
 
-/// Writes a file that must not exist.
-pub(crate) fn create(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
-    let mut file = options.write(true).create_new(true).open(path)?;
-    file.write_all(text.as_bytes())
-        .and_then(|()| file.sync_all())
-        .inspect_err(|_| drop(fs::remove_file(path)))
-}
-
 /// Creates or replaces a certificate in `dir` atomically.
-#[expect(clippy::disallowed_methods, reason = "the client does not depend on the store's file layer")]
 fn publish(dir: &Path, path: &Path, pem: &str) -> CliResult {
-    let temporary = dir.join(format!(".{:016x}.tmp", random::u64()));
-    create(&temporary, pem, PUBLIC_MODE).map_err(at(path))?;
-    fs::rename(&temporary, path).inspect_err(|_| drop(fs::remove_file(&temporary))).map_err(at(path))?;
-    if cfg!(unix) {
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir))?;
-    }
-    Ok(())
-}
-
-pub(crate) fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> CliError {
-    move |error| CliError::failed(format!("{}: {error}", path.display()))
+    replace(path, pem, PUBLIC_MODE).map_err(at(path))?;
+    sync_dir(dir)
 }
 
 fn now_s() -> u64 {

@@ -11,8 +11,9 @@ use mq_runtime::random::Random;
 use serde_json::json;
 
 use self::plan::{CLIENT_PORT, Host, NAME_API_PORT, Plan};
-use crate::certificates::{self, PRIVATE_MODE, PUBLIC_MODE, at};
+use crate::certificates::{self, PRIVATE_MODE, PUBLIC_MODE};
 use crate::error::{CliError, CliResult};
+use crate::files::{self, at};
 use crate::options::GlobalOptions;
 use crate::output;
 
@@ -191,7 +192,7 @@ fn create_dir(path: &Path) -> CliResult {
 }
 
 fn create_file(path: &Path, text: &str, mode: u32) -> CliResult {
-    certificates::create(path, text, mode).map_err(at(path))?;
+    files::create(path, text, mode).map_err(at(path))?;
     set_mode(path, mode)
 }
 

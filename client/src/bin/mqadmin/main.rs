@@ -11,6 +11,7 @@ mod dump;
 mod error;
 mod explain;
 mod feature_level;
+mod files;
 mod groups;
 mod import_acl;
 mod init;

@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-use super::directory::{Draft, at};
+use super::directory::Draft;
 use crate::error::{CliError, CliResult};
+use crate::files::at;
 use crate::options::GlobalOptions;
 use crate::output;
 use crate::progress::Progress;

@@ -1,6 +1,5 @@
 //! Creates and checks a backup's directory.
 
-use std::fmt::Display;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -9,11 +8,8 @@ use mq_protocol::backup::{self, FileDigest, MANIFEST, MANIFEST_BYTES_MAX};
 use mq_protocol::cluster::BackupManifest;
 
 use crate::error::{CliError, CliResult};
+use crate::files::{at, sync_dir};
 use crate::progress::Progress;
-
-pub(super) fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> CliError {
-    move |error| CliError::failed(format!("{}: {error}", path.display()))
-}
 
 /// A backup that is being written. Its files are deleted if it is dropped unfinished.
 pub(super) struct Draft {
@@ -67,10 +63,6 @@ impl Drop for Draft {
         // The manifest first.
         self.files.iter().rev().for_each(|path| drop(fs::remove_file(path)));
     }
-}
-
-fn sync_dir(dir: &Path) -> CliResult {
-    if cfg!(unix) { File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir)) } else { Ok(()) }
 }
 
 /// Opens a regular file. Opening a pipe would block.

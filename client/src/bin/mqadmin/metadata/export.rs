@@ -1,17 +1,16 @@
 //! `exportMetadata`: writes the topics and consumer groups of a cluster to a file.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mq_runtime::clock::SystemClock;
-use mq_runtime::random;
 use serde_json::json;
 
 use super::document::{Document, FORMAT, GroupEntry, TopicEntry, VERSION};
 use super::{Catalog, display};
 use crate::error::{CliError, CliResult};
+use crate::files::{at, replace};
 use crate::options::GlobalOptions;
 use crate::output;
 use crate::rocketmq::Target;
@@ -76,20 +75,11 @@ pub(crate) async fn run(options: &GlobalOptions, export: &Export) -> CliResult {
         _ => "metadata.json",
     });
     let file = path.display().to_string();
-    replace(&export.directory, &path, &text).map_err(|error| CliError::failed(format!("{file}: {error}")))?;
+    fs::create_dir_all(&export.directory).map_err(at(&path))?;
+    replace(&path, &format!("{text}\n"), 0o666).map_err(at(&path))?;
     let (topics, consumer_groups) = (document.topics.len(), document.consumer_groups.len());
     if options.json {
         return output::json(&json!({ "file": file, "topics": topics, "consumer_groups": consumer_groups }));
     }
     output::line(format!("exported {topics} topics and {consumer_groups} consumer groups to {file}"))
-}
-
-/// Writes a file atomically, so that a failure leaves the previous export.
-#[expect(clippy::disallowed_methods, reason = "the client does not depend on the store's file layer")]
-fn replace(directory: &Path, path: &Path, text: &str) -> io::Result<()> {
-    fs::create_dir_all(directory)?;
-    let temporary = directory.join(format!(".{:016x}.tmp", random::u64()));
-    let mut file = OpenOptions::new().write(true).create_new(true).open(&temporary)?;
-    let written = writeln!(file, "{text}").and_then(|()| file.sync_all());
-    written.and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| drop(fs::remove_file(&temporary)))
 }
