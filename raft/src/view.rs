@@ -181,6 +181,12 @@ impl MemberView {
 }
 
 impl GroupStatusView {
+    /// Returns the members that store messages and serve requests: all but the witnesses.
+    #[doc(hidden)]
+    pub fn data_members(&self) -> impl Iterator<Item = &MemberView> {
+        self.members.iter().filter(|member| !member.is_witness())
+    }
+
     /// Describes how the configured Raft, API and client addresses of `node` differ from the stored membership, which wins.
     #[must_use]
     pub fn address_warning(&self, node: &str, configured: [&str; 3]) -> Option<String> {

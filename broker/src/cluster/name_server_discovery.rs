@@ -20,8 +20,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the API addresses of the data members of this node's groups and of the cached remote ones.
 fn brokers(groups: &Groups, routes: &Routes) -> BTreeSet<String> {
-    let local = groups.iter().flat_map(|group| group.raft.status().members);
-    let local = local.filter(|member| !member.is_witness()).map(|member| member.api_address);
+    let statuses = Vec::from_iter(groups.iter().map(|group| group.raft.status()));
+    let local =
+        statuses.iter().flat_map(|status| status.data_members()).map(|member| member.api_address.clone());
     let registered = routes.broker_groups().into_iter().flat_map(|group| routes.members(&group));
     local.chain(registered.map(|member| member.api_address)).collect()
 }

@@ -39,10 +39,9 @@ impl OtherBrokers {
                 let members = cluster.map(|cluster| {
                     cluster
                         .groups
-                        .into_iter()
-                        .flat_map(|group| group.members)
-                        .filter(|member| !member.is_witness())
-                        .map(|member| member.api_address)
+                        .iter()
+                        .flat_map(|group| group.data_members())
+                        .map(|member| member.api_address.clone())
                         .collect()
                 });
                 let found: [Vec<_>; 2] =

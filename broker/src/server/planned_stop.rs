@@ -41,7 +41,7 @@ impl Broker {
 }
 
 fn has_other_voter(status: &GroupStatusView) -> bool {
-    status.members.iter().any(|member| member.voter && !member.is_witness() && member.id != status.node_id)
+    status.data_members().any(|member| member.voter && member.id != status.node_id)
 }
 
 /// Also holds during an ordinary election.

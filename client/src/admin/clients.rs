@@ -44,10 +44,9 @@ impl Admin {
 
     async fn clients(&self, namespace: &str, filter: Of) -> Result<ConnectedClients, AdminError> {
         let groups = self.broker_groups().await?;
-        let members =
-            groups.into_iter().flat_map(|group| group.members).filter(|member| !member.is_witness());
+        let members = groups.iter().flat_map(|group| group.data_members());
         let brokers: BTreeMap<String, String> =
-            members.map(|member| (member.api_address, member.node)).collect();
+            members.map(|member| (member.api_address.clone(), member.node.clone())).collect();
         let requests = brokers.keys().map(|address| self.list_clients(address, namespace, &filter));
         let responses = futures::future::join_all(requests).await;
         let mut found = ConnectedClients::default();

@@ -90,6 +90,14 @@ pub struct BrokerGroupEntry {
     pub lost: bool,
 }
 
+impl BrokerGroupEntry {
+    /// Returns the members that store messages and serve requests: all but the witnesses.
+    #[doc(hidden)]
+    pub fn data_members(&self) -> impl Iterator<Item = &cluster::MemberStatus> {
+        self.members.iter().filter(|member| !member.is_witness())
+    }
+}
+
 /// A handle for administering a cluster, returned by [`Client::admin`].
 #[derive(Debug, Clone)]
 pub struct Admin {
@@ -244,11 +252,8 @@ impl Admin {
                 return Err(AdminError::Invalid(text));
             }
         };
-        let mut members: Vec<_> = entry
-            .members
-            .iter()
-            .filter(|member| !member.api_address.is_empty() && !member.is_witness())
-            .collect();
+        let mut members: Vec<_> =
+            entry.data_members().filter(|member| !member.api_address.is_empty()).collect();
         members.sort_by_key(|member| member.node_id != entry.leader_id);
         let addresses: Vec<_> = members.into_iter().map(|member| member.api_address.clone()).collect();
         if let Some(leader) = addresses.first()

@@ -192,9 +192,10 @@ impl Admin {
 
     /// Returns each broker's name and effective configuration as TOML, or its address and the error.
     pub async fn broker_configs(&self) -> Result<Vec<(String, Result<String, AdminError>)>, AdminError> {
-        let members = self.broker_groups().await?.into_iter().flat_map(|group| group.members);
-        let members = members.filter(|member| !member.is_witness());
-        let addresses: std::collections::BTreeSet<_> = members.map(|member| member.api_address).collect();
+        let groups = self.broker_groups().await?;
+        let members = groups.iter().flat_map(|group| group.data_members());
+        let addresses: std::collections::BTreeSet<_> =
+            members.map(|member| member.api_address.clone()).collect();
         let requests = addresses.into_iter().map(|address| async move {
             let get = method!(BrokerAdminClient::get_config);
             match self.request_node(&address, READ_TIMEOUT, GetConfigRequest {}, get).await {

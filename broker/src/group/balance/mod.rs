@@ -109,9 +109,7 @@ async fn survey<F: Future<Output = Option<GetStatusResponse>>>(
     while !found.is_empty() {
         let mut requests = Vec::new();
         for status in found {
-            for member in
-                status.groups.iter().flat_map(|group| &group.members).filter(|member| !member.is_witness())
-            {
+            for member in status.groups.iter().flat_map(|group| group.data_members()) {
                 if asked.len() < SURVEYED_MAX && asked.insert(member.node.clone()) {
                     requests.push(fetch_status(member.api_address.clone(), STATUS_TIMEOUT));
                 }

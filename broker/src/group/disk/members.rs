@@ -63,7 +63,7 @@ impl Default for MemberMonitor {
 
 /// Leaves out witnesses: they report no disk usage, and need no purged entries to catch up.
 fn peers(status: &GroupStatusView) -> impl Iterator<Item = &MemberView> {
-    status.members.iter().filter(|member| member.id != status.node_id && !member.is_witness())
+    status.data_members().filter(|member| member.id != status.node_id)
 }
 
 impl MemberMonitor {

@@ -96,8 +96,9 @@ fn unnamed(addresses: Vec<String>) -> Vec<Node> {
 async fn brokers(admin: &Admin, only_group: Option<&str>) -> CliResult<Vec<Node>> {
     let mut groups = admin.broker_groups().await?;
     groups.retain(|group| only_group.is_none_or(|name| group.name == name));
-    let members = groups.into_iter().flat_map(|group| group.members).filter(|member| !member.is_witness());
-    let by_name: BTreeMap<_, _> = members.map(|member| (member.node, member.api_address)).collect();
+    let members = groups.iter().flat_map(|group| group.data_members());
+    let by_name: BTreeMap<_, _> =
+        members.map(|member| (member.node.clone(), member.api_address.clone())).collect();
     match only_group {
         Some(name) if by_name.is_empty() => {
             Err(CliError::not_found(format!("broker group {name:?} does not exist")))
