@@ -8,11 +8,13 @@ use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::cluster::{DigestPart, MarkDigestRequest, ReadDigestRequest, ReadDigestResponse};
 use mq_protocol::v2;
 use tokio::time::Instant;
+use tonic::Request;
 
 use super::request::{check, retry_if_unavailable, status_cause};
-use super::{Admin, AdminError, WRITE_TIMEOUT};
+use super::{Admin, AdminError, BrokerGroupEntry, WRITE_TIMEOUT};
 use crate::Cause;
-use crate::core::method;
+use crate::core::{RpcFuture, method};
+use crate::raw::Channel;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum wait for a member that is still hashing its log; enough for several terabytes.
@@ -174,18 +176,10 @@ impl Admin {
         let mark = self.request_group(group, request, method!(BrokerAdminClient::mark_digest)).await?;
         let groups = self.broker_groups().await?;
         let entry = groups.iter().find(|entry| entry.name == group);
-        let members = entry.map(|entry| entry.members.clone()).unwrap_or_default();
         let request = ReadDigestRequest { group: group.to_owned(), mark: mark.mark };
-        let requests = members.iter().filter(|member| !member.is_witness()).map(|member| async {
-            let read = || {
-                self.request_node(
-                    &member.api_address,
-                    WRITE_TIMEOUT,
-                    request.clone(),
-                    method!(BrokerAdminClient::read_digest),
-                )
-            };
-            (member.node.clone(), self.poll_digest(read).await)
+        let requests = entry.into_iter().flat_map(BrokerGroupEntry::data_members).map(|member| async {
+            let read = method!(BrokerAdminClient::read_digest);
+            (member.node.clone(), self.poll_digest(&member.api_address, &request, read).await)
         });
         Ok((mark.index, futures::future::join_all(requests).await))
     }
@@ -199,28 +193,23 @@ impl Admin {
             self.name_group().await?.ok_or_else(|| AdminError::Failed(status_cause(0, "no name server")))?;
         let request = ReadDigestRequest { group: String::new(), mark: mark.mark };
         let requests = group.members.iter().map(|view| async {
-            let address = &view.member.api_address;
-            let read = || {
-                self.request_node(
-                    address,
-                    WRITE_TIMEOUT,
-                    request.clone(),
-                    method!(RegistryClient::read_name_digest),
-                )
-            };
-            MemberDigest::new(view.member.node.clone(), self.poll_digest(read).await)
+            let read = method!(RegistryClient::read_name_digest);
+            let parts = self.poll_digest(&view.member.api_address, &request, read).await;
+            MemberDigest::new(view.member.node.clone(), parts)
         });
         Ok(DigestReport::new(group.name.clone(), mark.index, futures::future::join_all(requests).await))
     }
 
     /// Polls one member until it has computed its digests or the timeout elapses.
-    async fn poll_digest<R>(&self, read: impl Fn() -> R) -> Parts
-    where
-        R: Future<Output = Result<ReadDigestResponse, AdminError>>,
-    {
+    async fn poll_digest<R: RpcFuture<ReadDigestResponse>>(
+        &self,
+        address: &str,
+        request: &ReadDigestRequest,
+        read: impl Fn(Channel, Request<ReadDigestRequest>) -> R,
+    ) -> Parts {
         let (started, mut deadline) = (Instant::now(), self.deadline()?);
         loop {
-            let error = match read().await {
+            let error = match self.request_node(address, WRITE_TIMEOUT, request.clone(), &read).await {
                 Ok(response) if response.computing && started.elapsed() < COMPUTING_MAX => {
                     tokio::time::sleep((started.elapsed() / 10).clamp(POLL_INTERVAL, 50 * POLL_INTERVAL))
                         .await;
