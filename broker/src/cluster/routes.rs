@@ -50,6 +50,7 @@ const PAGE_SIZE: u32 = 1_000;
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum cached topics; the rest are looked up on the name servers.
 const TOPICS_MAX: usize = 200_000;
+const TIMED_OUT: &str = "timed out";
 
 /// A response from a name server.
 pub trait RegistryResponse {
@@ -145,36 +146,21 @@ impl NameServers {
         T: RegistryResponse,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let first = *self.preferred.lock();
         let addresses = self.addresses.all();
         let mut errors = Vec::new();
-        for step in 0..addresses.len() {
-            let index = (first + step) % addresses.len();
-            let address = &addresses[index];
-            let Ok(channel) = self.forward.channel(address) else {
-                errors.push(format!("{address} (invalid address)"));
-                continue;
-            };
+        for index in self.order(addresses.len()) {
             let attempt_deadline = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
-            let error = match tokio::time::timeout_at(attempt_deadline.into(), send(channel)).await {
-                Ok(Ok(response)) if response.get_ref().has_no_quorum() => "no quorum".to_owned(),
-                Ok(Ok(response)) => {
-                    *self.preferred.lock() = index;
-                    self.addresses.learn(response.get_ref().name_servers());
-                    return Ok(response.into_inner());
-                }
-                Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-                    "not a name server's API port".to_owned()
-                }
-                Ok(Err(status)) => status.message().to_owned(),
-                Err(_) => "timed out".to_owned(),
-            };
-            errors.push(format!("{address} ({error})"));
+            let attempt = self.attempt(index, &addresses[index], &send, require_quorum);
+            match tokio::time::timeout_at(attempt_deadline.into(), attempt).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(error)) => errors.push((&addresses[index], error)),
+                Err(_) => errors.push((&addresses[index], TIMED_OUT.to_owned())),
+            }
             if Instant::now() >= deadline {
                 break;
             }
         }
-        Err(errors.join(", "))
+        Err(list_errors(errors))
     }
 
     /// Sends a request that is safe to duplicate, and returns the first response that a retry would not change.
@@ -185,45 +171,80 @@ impl NameServers {
         T: RegistryResponse,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let (first, addresses) = (*self.preferred.lock(), self.addresses.all());
+        let addresses = self.addresses.all();
         let attempt = |index: usize, delay| {
             let (address, send) = (&addresses[index], &send);
             async move {
                 tokio::time::sleep(delay).await;
-                let Ok(channel) = self.forward.channel(address) else {
-                    return (index, Err("invalid address".to_owned()));
-                };
-                let response = send(channel).await.map_err(|status| status.message().to_owned());
-                (index, response.and_then(|response| unless_transient(response.into_inner())))
+                (index, self.attempt(index, address, send, unless_transient).await)
             }
         };
-        let order = (0..addresses.len()).map(|step| (first + step) % addresses.len());
-        let mut attempts: FuturesUnordered<_> =
-            order.zip(0..).map(|(index, step)| attempt(index, RACE_STAGGER * step)).collect();
-        let mut errors = vec!["timed out".to_owned(); addresses.len()];
+        let mut attempts: FuturesUnordered<_> = self
+            .order(addresses.len())
+            .zip(0..)
+            .map(|(index, step)| attempt(index, RACE_STAGGER * step))
+            .collect();
+        let mut errors = vec![TIMED_OUT.to_owned(); addresses.len()];
         while let Ok(Some((index, outcome))) = tokio::time::timeout_at(deadline.into(), attempts.next()).await
         {
             match outcome {
-                Ok(response) => {
-                    *self.preferred.lock() = index;
-                    return Ok(response);
-                }
+                Ok(response) => return Ok(response),
                 Err(error) => errors[index] = error,
             }
             attempts.push(attempt(index, RACE_BACKOFF));
         }
-        let errors = addresses.iter().zip(errors).map(|(address, error)| format!("{address} ({error})"));
-        Err(errors.collect::<Vec<_>>().join(", "))
+        Err(list_errors(addresses.iter().zip(errors)))
+    }
+
+    /// Returns the indexes of `count` addresses, starting with the server that responded last.
+    fn order(&self, count: usize) -> impl Iterator<Item = usize> + use<> {
+        let first = *self.preferred.lock();
+        (0..count).map(move |step| (first + step) % count)
+    }
+
+    /// Sends a request to one name server. If `accept` passes the response, the next request starts with that server.
+    async fn attempt<T, F>(
+        &self,
+        index: usize,
+        address: &str,
+        send: &impl Fn(Channel) -> F,
+        accept: fn(Result<T, tonic::Status>) -> Result<T, String>,
+    ) -> Result<T, String>
+    where
+        T: RegistryResponse,
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let channel = self.forward.channel(address).map_err(|_| "invalid address".to_owned())?;
+        let response = accept(send(channel).await.map(tonic::Response::into_inner))?;
+        *self.preferred.lock() = index;
+        self.addresses.learn(response.name_servers());
+        Ok(response)
     }
 }
 
-fn unless_transient<T: RegistryResponse>(response: T) -> Result<T, String> {
+fn require_quorum<T: RegistryResponse>(outcome: Result<T, tonic::Status>) -> Result<T, String> {
+    match outcome {
+        Ok(response) if response.has_no_quorum() => Err("no quorum".to_owned()),
+        Ok(response) => Ok(response),
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            Err("not a name server's API port".to_owned())
+        }
+        Err(status) => Err(status.message().to_owned()),
+    }
+}
+
+fn unless_transient<T: RegistryResponse>(outcome: Result<T, tonic::Status>) -> Result<T, String> {
+    let response = outcome.map_err(|status| status.message().to_owned())?;
     match response.result() {
         Some(result) if result.code >= 50_000 || result.code == ErrorCode::TooManyRequests as i32 => {
             Err(result.message.clone())
         }
         _ => Ok(response),
     }
+}
+
+fn list_errors<'a>(errors: impl IntoIterator<Item = (&'a String, String)>) -> String {
+    Vec::from_iter(errors.into_iter().map(|(address, error)| format!("{address} ({error})"))).join(", ")
 }
 
 fn registry(channel: Channel) -> RegistryClient<Channel> {
@@ -540,7 +561,7 @@ impl Routes {
             let member = group.members.iter().find(|member| member.node_id == group.leader_id);
             let registered = remote_leadership(Term(group.term), member);
             let known = leaders.entry(group.broker_group.clone()).or_default();
-            known.members = group.members.iter().filter(|member| !member.is_witness()).cloned().collect();
+            known.members = group.data_members().cloned().collect();
             if known.registered != registered {
                 known.registered = registered.clone();
                 known.leadership.send_replace(registered);
