@@ -7,7 +7,7 @@ use arc_swap::ArcSwapOption;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mq_node::tls::{NodeTlsMode, TlsMode};
-use mq_protocol::acl::ResourceType;
+use mq_protocol::acl::{RESOURCE_NAME_LIMIT, ResourceType};
 use mq_protocol::cluster::AclTable;
 use mq_protocol::signature::SigningKey;
 use prometheus_client::registry::Registry;
@@ -22,8 +22,6 @@ use crate::table::{Account, Table};
 use crate::{Actions, AuthMode, AuthSection, Caller, Denial, Requirement};
 
 const INVALID_CREDENTIALS: &str = "the access key is unknown or disabled, or the signature is wrong";
-/// Resource names in a denial are truncated to this many bytes.
-const NAME_MAX: usize = 384;
 
 /// Authenticates and authorizes the requests of one server.
 #[derive(Debug)]
@@ -244,7 +242,7 @@ impl Guard {
         if account.allows(*kind, name, *actions, caller.address.map(|address| address.ip())) {
             return Ok(());
         }
-        let name = if name.is_empty() { "*" } else { &name[..name.floor_char_boundary(NAME_MAX)] };
+        let name = if name.is_empty() { "*" } else { &name[..name.floor_char_boundary(RESOURCE_NAME_LIMIT)] };
         let (user, name) = (&account.name, name.escape_debug());
         Err(Forbidden.because(format!("user {user} has no permission to {actions} {kind:?}:{name}")))
     }
@@ -254,7 +252,8 @@ fn check_origin(caller: &Caller, account: &Account, topic: &str) -> Result<(), D
     if !account.is_denied(topic, caller.address.map(|address| address.ip())) {
         return Ok(());
     }
-    let (user, topic) = (&account.name, topic[..topic.floor_char_boundary(NAME_MAX)].escape_debug());
+    let (user, topic) =
+        (&account.name, topic[..topic.floor_char_boundary(RESOURCE_NAME_LIMIT)].escape_debug());
     Err(Forbidden.because(format!("user {user} is denied Topic:{topic}, from which a message originates")))
 }
 

@@ -4,7 +4,7 @@ mod rules;
 
 use std::net::SocketAddr;
 
-use mq_protocol::signature::{ACCESS_KEY_FIELD, SIGNATURE_FIELD};
+use mq_protocol::signature::{ACCESS_KEY_FIELD, SECURITY_TOKEN_FIELD, SIGNATURE_FIELD};
 use mq_remoting::{Frame, Rejection, request, response};
 use serde_json::Value;
 
@@ -103,7 +103,7 @@ pub fn operation(code: i32) -> &'static str {
 /// Returns the fields and the JSON body of a change, without credentials and the values of the key-value store.
 fn describe(request: &Frame) -> String {
     let is_secret = |name: &str| {
-        [ACCESS_KEY_FIELD, SIGNATURE_FIELD, "SecurityToken", "password", "value"]
+        [ACCESS_KEY_FIELD, SIGNATURE_FIELD, SECURITY_TOKEN_FIELD, "password", "value"]
             .iter()
             .any(|secret| secret.eq_ignore_ascii_case(name))
     };

@@ -56,6 +56,9 @@ pub const REASON_OLDER_EPOCH: &str = "older-epoch";
 
 /// The gRPC request timeout: [`parse_timeout`].
 pub const TIMEOUT: &str = "grpc-timeout";
+/// The longest timeout that a request can have; brokers reduce longer ones to this.
+#[doc(hidden)]
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// Parses a [`TIMEOUT`] value: up to eight digits and a unit, such as `1S` or `100m`.
 #[must_use]

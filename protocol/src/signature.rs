@@ -12,9 +12,12 @@ use sha1::Sha1;
 pub const ACCESS_KEY_FIELD: &str = "AccessKey";
 /// The remoting field with the signature.
 pub const SIGNATURE_FIELD: &str = "Signature";
+/// The remoting field with a session token.
+#[doc(hidden)]
+pub const SECURITY_TOKEN_FIELD: &str = "SecurityToken";
 const ALGORITHM: &str = "MQv2-HMAC-SHA1";
 /// Remoting fields that some clients send without signing them: Go the first, Java up to 4.9.3 the second.
-const SOMETIMES_UNSIGNED: [&str; 2] = ["SecurityToken", "_UNIQUE_KEY_QUERY"];
+const SOMETIMES_UNSIGNED: [&str; 2] = [SECURITY_TOKEN_FIELD, "_UNIQUE_KEY_QUERY"];
 
 /// A secret key, prepared for signing.
 #[derive(Clone)]

@@ -16,3 +16,8 @@ pub mod server;
 pub use client::Client;
 pub use codes::{request, response, version};
 pub use frame::{Frame, Rejection, Serialization};
+
+/// The largest JSON body of a consumer's request that the guard and the handlers parse; parsing multiplies the size. It is
+/// enough for about 10,000 subscriptions or 25,000 queues.
+#[doc(hidden)]
+pub const JSON_BODY_BYTES_MAX: usize = 2 << 20;

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures::future::BoxFuture;
@@ -12,6 +11,7 @@ use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, StreamBody};
 use mq_protocol::ErrorCode;
 use mq_protocol::cluster::AdminResult;
+use mq_protocol::headers::TIMEOUT_MAX;
 use prost::Message as _;
 use tonic::Status;
 use tonic::body::Body;
@@ -20,8 +20,6 @@ use crate::{AuditedChange, Denial};
 
 /// A message is preceded by a compression flag and its length.
 pub(super) const PREFIX: usize = 5;
-/// The longest deadline that a request can have.
-const READ_TIMEOUT: Duration = Duration::from_secs(120);
 const EXCESS: &str = "the request has more than one message";
 
 /// Reads the only message of a request, with its prefix. The error codes are those of tonic's decoder.
@@ -43,7 +41,7 @@ pub(super) async fn only_message(mut body: Body, limit: usize) -> Result<Bytes, 
         whole.ok_or_else(|| Status::internal("the request has no complete message"))
     };
     let late = |_| Status::deadline_exceeded("timed out reading the request");
-    tokio::time::timeout(READ_TIMEOUT, read).await.map_err(late)?
+    tokio::time::timeout(TIMEOUT_MAX, read).await.map_err(late)?
 }
 
 fn is_complete(bytes: &[u8], limit: usize) -> Result<bool, Status> {

@@ -1,16 +1,12 @@
 //! The requirement of every request code. It is derived from the same fields that the handlers read.
 
-use mq_remoting::Frame;
 use mq_remoting::request::*;
+use mq_remoting::routes::AUTO_CREATE_TOPIC;
+use mq_remoting::{Frame, JSON_BODY_BYTES_MAX};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::{Actions as A, Class, Requirement as R};
-
-/// The topic whose route every producer asks for, in case it has to create one.
-const TEMPLATE_TOPIC: &str = "TBW102";
-/// Handlers reject larger heartbeats and lock requests, and parsing multiplies the size.
-const BODY_BYTES_MAX: usize = 2 << 20;
 
 pub(super) fn class(code: i32) -> Class {
     match code {
@@ -70,13 +66,13 @@ impl<'a> Request<'a> {
     }
 
     fn body<T: DeserializeOwned>(self) -> Option<T> {
-        Some(self.0).filter(|request| request.body.len() <= BODY_BYTES_MAX)?.json().ok()
+        Some(self.0).filter(|request| request.body.len() <= JSON_BODY_BYTES_MAX)?.json().ok()
     }
 
     fn of_clients(self) -> Option<R> {
         Some(match self.0.code {
             GET_BROKER_CLUSTER_INFO => R::USER,
-            GET_ROUTEINFO_BY_TOPIC if self.field("topic") == TEMPLATE_TOPIC => R::USER,
+            GET_ROUTEINFO_BY_TOPIC if self.field("topic") == AUTO_CREATE_TOPIC => R::USER,
             GET_ROUTEINFO_BY_TOPIC => self.topic(A::ROUTE),
             SEND_MESSAGE | SEND_REPLY_MESSAGE | RECALL_MESSAGE => self.topic(A::PUB),
             SEND_MESSAGE_V2 | SEND_BATCH_MESSAGE | SEND_REPLY_MESSAGE_V2 => {

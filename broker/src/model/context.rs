@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use mq_node::listener::Connection;
+use mq_protocol::headers::TIMEOUT_MAX;
 use mq_store::Term;
 
 use super::InvalidRequest;
 
 /// The timeout of a request without one, as in the official clients.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer timeouts are reduced to this.
-const TIMEOUT_MAX: Duration = Duration::from_secs(120);
 
 /// The identity that a request is executed as.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
