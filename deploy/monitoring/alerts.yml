@@ -185,7 +185,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
-          runbook: docs/operations/deploy.md
+          runbook: docs/operations/sizing.md#sizing
       - alert: RaftMQCertificateExpiring
         expr: raftmq_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 10m
