@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_broker::config::{GroupSection, MemberSection, TimerProfile};
 use mq_broker::{Broker, Config, Deps};
+use mq_namesrv::NameServer;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::{
     DigestPart, MarkDigestRequest, PutSubscriptionGroupRequest, PutTopicRequest, QueueOffsetsRequest,
@@ -16,7 +18,7 @@ use mq_protocol::v2;
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::v2::receive_message_response::Content;
 pub use mq_raft::testkit::free_ports;
-use mq_runtime::clock::SystemClock;
+use mq_runtime::clock::{Clock, SystemClock};
 use mq_runtime::random::Random;
 use mq_runtime::shutdown::Shutdown;
 use mq_store::{Backend, OsFileSystem};
@@ -43,6 +45,119 @@ pub struct TestEnv {
     _permit: tokio::sync::SemaphorePermit<'static>,
 }
 
+impl TestEnv {
+    async fn new() -> Self {
+        Self { _permit: test_permit().await, dir: tempfile::tempdir().expect("a directory") }
+    }
+}
+
+/// The system clock with jumps forward.
+#[derive(Debug, Default)]
+struct JumpingClock {
+    skipped_ms: AtomicU64,
+    system: SystemClock,
+}
+
+impl Clock for JumpingClock {
+    fn wall_ms(&self) -> u64 {
+        self.system.wall_ms()
+    }
+
+    fn monotonic_ms(&self) -> u64 {
+        self.system.monotonic_ms() + self.skipped_ms.load(Ordering::SeqCst)
+    }
+}
+
+/// One broker group and any name servers. The lists of running nodes are in the order of their configs.
+pub struct Cluster {
+    pub configs: Vec<Config>,
+    pub brokers: Vec<Broker>,
+    pub name_configs: Vec<mq_namesrv::Config>,
+    pub name_servers: Vec<NameServer>,
+    clock: Arc<JumpingClock>,
+    pub env: TestEnv,
+}
+
+impl Cluster {
+    /// Creates the configs, and starts nothing.
+    pub async fn plan(brokers: usize, name_servers: usize) -> Self {
+        let env = TestEnv::new().await;
+        let member = |number| {
+            let [raft, api] = free_ports().map(|port| format!("127.0.0.1:{port}"));
+            mq_namesrv::MemberSection { node: format!("n{number}"), raft, api }
+        };
+        let members: Vec<_> = (1..=name_servers).map(member).collect();
+        let name_config = |member: &mq_namesrv::MemberSection| {
+            let mut config = mq_namesrv::Config {
+                cluster: "test".into(),
+                node: member.node.clone(),
+                data: env.dir.path().join(&member.node),
+                api_listen: member.api.clone(),
+                raft_listen: member.raft.clone(),
+                ..Default::default()
+            };
+            config.timers.profile = mq_namesrv::TimerProfile::Test;
+            config.name.members.clone_from(&members);
+            config
+        };
+        let (name_configs, mut configs) =
+            (members.iter().map(name_config).collect(), cluster(env.dir.path(), brokers));
+        for config in &mut configs {
+            config.name.members = members.iter().map(|member| member.api.clone()).collect();
+        }
+        Self {
+            configs,
+            brokers: Vec::new(),
+            name_configs,
+            name_servers: Vec::new(),
+            clock: Arc::default(),
+            env,
+        }
+    }
+
+    /// Starts all nodes, makes the first broker the leader, and creates a topic of four queues.
+    pub async fn start(&mut self, topic: &str) {
+        self.start_name_servers(self.name_configs.len()).await;
+        self.start_stopped().await;
+        for broker in &self.brokers {
+            wait_until("a broker is ready", async || broker.readiness()().ready).await;
+        }
+        make_leader(&self.configs, &self.brokers, 0).await;
+        put_topic(&self.configs[0], topic, v2::MessageType::Normal).await;
+    }
+
+    /// Starts the brokers that are missing at the end of `brokers`.
+    pub async fn start_stopped(&mut self) {
+        for index in self.brokers.len()..self.configs.len() {
+            self.brokers.push(self.start_broker(index).await);
+        }
+        wait_for_leader(&self.brokers).await;
+    }
+
+    /// Starts a broker that the caller stops.
+    pub async fn start_broker(&self, index: usize) -> Broker {
+        let deps = Deps { clock: self.clock.clone(), ..deps() };
+        Broker::start(self.configs[index].clone(), deps, Shutdown::new()).await.expect("starts")
+    }
+
+    /// Starts name servers until the first `count` run.
+    pub async fn start_name_servers(&mut self, count: usize) {
+        for config in &self.name_configs[self.name_servers.len()..count] {
+            self.name_servers.push(NameServer::start(config, deps(), Shutdown::new()).await.expect("starts"));
+        }
+    }
+
+    /// Advances the monotonic clock of the brokers.
+    pub fn skip(&self, seconds: u64) {
+        self.clock.skipped_ms.fetch_add(seconds * 1_000, Ordering::SeqCst);
+    }
+
+    pub async fn stop(&mut self) {
+        stop(std::mem::take(&mut self.brokers)).await;
+        futures::future::join_all(self.name_servers.drain(..).map(NameServer::stop)).await;
+    }
+}
+
 /// Starts a broker group of `count` nodes in a temporary directory and waits for a leader.
 pub async fn started(count: usize) -> (TestEnv, Vec<Config>, Vec<Broker>) {
     started_with(count, |_| {}).await
@@ -50,7 +165,7 @@ pub async fn started(count: usize) -> (TestEnv, Vec<Config>, Vec<Broker>) {
 
 /// Like [`started`], with `edit` applied to every config.
 pub async fn started_with(count: usize, edit: fn(&mut Config)) -> (TestEnv, Vec<Config>, Vec<Broker>) {
-    let env = TestEnv { _permit: test_permit().await, dir: tempfile::tempdir().expect("a directory") };
+    let env = TestEnv::new().await;
     let mut configs = cluster(env.dir.path(), count);
     configs.iter_mut().for_each(edit);
     let brokers = start(&configs).await;

@@ -1,12 +1,12 @@
 //! Users and rules between the name servers and a broker: RocketMQ's commands, outages and the copy on disk.
 
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use mq_auth::{Actions, AuthMode, Guard, Requirement};
-use mq_broker::{Broker, Config};
-use mq_namesrv::{MemberSection, NameServer, TimerProfile};
+use mq_namesrv::NameServer;
 use mq_node::ChannelPool;
 use mq_node::tls::NodeTls;
 use mq_protocol::cluster::acl_admin_client::AclAdminClient;
@@ -18,78 +18,32 @@ use mq_remoting::request::{
     AUTH_LIST_ACL, AUTH_LIST_USER, AUTH_UPDATE_ACL, AUTH_UPDATE_USER,
 };
 use mq_remoting::{Frame, response};
-use mq_runtime::shutdown::Shutdown;
 use serde_json::{Value, json};
 
 use super::support::{connect, ok};
 use crate::node_tls::certificates;
-use crate::support::{OK, cluster, deps, free_ports, test_permit, wait_until};
+use crate::support::{Cluster, OK, wait_until};
 
 const SECRET: &str = "hunter2";
 
-/// Name servers and the settings of a broker, all with `auth.mode = "required"`.
-struct Cluster {
-    _dir: tempfile::TempDir,
-    _permit: tokio::sync::SemaphorePermit<'static>,
-    /// The broker's first name server. It never responds.
-    _hung: std::net::TcpListener,
-    configs: Vec<mq_namesrv::Config>,
-    servers: Vec<NameServer>,
-    broker: Config,
-}
-
 impl Cluster {
-    async fn start(count: usize) -> Self {
-        let (permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
-        let hung = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let mut broker = cluster(dir.path(), 1).remove(0);
-        broker.node_tls = certificates(dir.path(), NODE_CERTIFICATE_NAME);
+    /// Starts name servers and configures a broker, all with `auth.mode = "required"`. The listener is the broker's first
+    /// name server, which never responds.
+    async fn secured(count: usize) -> (Self, TcpListener) {
+        let mut cluster = Self::plan(1, count).await;
+        let (broker, hung) = (&mut cluster.configs[0], TcpListener::bind("127.0.0.1:0").expect("a port"));
+        broker.node_tls = certificates(cluster.env.dir.path(), NODE_CERTIFICATE_NAME);
         broker.auth.mode = AuthMode::Required;
-        let member = |n| {
-            let [raft, api] = free_ports().map(|port| format!("127.0.0.1:{port}"));
-            MemberSection { node: format!("name{n}"), raft, api }
-        };
-        let members: Vec<_> = (0..count).map(member).collect();
-        broker.name.members = vec![hung.local_addr().expect("an address").to_string()];
-        broker.name.members.extend(members.iter().map(|member| member.api.clone()));
-        let config = |member: &MemberSection| {
-            let mut config = mq_namesrv::Config {
-                cluster: broker.cluster.clone(),
-                node: member.node.clone(),
-                data: dir.path().join(&member.node),
-                api_listen: member.api.clone(),
-                raft_listen: member.raft.clone(),
-                node_tls: broker.node_tls.clone(),
-                ..Default::default()
-            };
-            (config.auth.mode, config.timers.profile) = (AuthMode::Required, TimerProfile::Test);
-            config.name.members.clone_from(&members);
-            config
-        };
-        let configs = members.iter().map(config).collect();
-        let mut cluster =
-            Self { _dir: dir, _permit: permit, _hung: hung, configs, servers: Vec::new(), broker };
-        cluster.run(count).await;
-        cluster
-    }
-
-    /// Starts name servers until the first `count` run.
-    async fn run(&mut self, count: usize) {
-        for config in &self.configs[self.servers.len()..count] {
-            self.servers.push(NameServer::start(config, deps(), Shutdown::new()).await.expect("starts"));
+        broker.name.members.insert(0, hung.local_addr().expect("an address").to_string());
+        for config in &mut cluster.name_configs {
+            (config.auth.mode, config.node_tls) = (AuthMode::Required, broker.node_tls.clone());
         }
-    }
-
-    async fn stop(&mut self) {
-        futures::future::join_all(self.servers.drain(..).map(NameServer::stop)).await;
-    }
-
-    async fn broker(&self) -> Broker {
-        Broker::start(self.broker.clone(), deps(), Shutdown::new()).await.expect("starts")
+        cluster.start_name_servers(count).await;
+        (cluster, hung)
     }
 
     fn copy(&self) -> PathBuf {
-        self.broker.data.join(".acl")
+        self.configs[0].data.join(".acl")
     }
 
     /// Creates or deletes a Super user, as a node.
@@ -102,8 +56,8 @@ impl Cluster {
             changes: vec![AclChange { user: user.into(), change }],
             request_id: format!("{user} {exists}").into(),
         };
-        let pool = ChannelPool::new(NodeTls::new(&self.broker.node_tls).expect("certificates"));
-        let mut client = AclAdminClient::new(pool.get(&self.configs[0].api_listen).expect("an address"));
+        let pool = ChannelPool::new(NodeTls::new(&self.configs[0].node_tls).expect("certificates"));
+        let mut client = AclAdminClient::new(pool.get(&self.name_configs[0].api_listen).expect("an address"));
         wait_until("the change is applied", async || {
             let response = client.change_acl(request.clone()).await;
             response
@@ -119,11 +73,11 @@ fn admits(guard: &Guard, user: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rocketmq_commands_manage_users_and_rules() {
-    let mut cluster = Cluster::start(1).await;
-    let broker = cluster.broker().await;
+    let (mut cluster, _hung) = Cluster::secured(1).await;
+    let broker = cluster.start_broker(0).await;
     cluster.set("admin", true).await;
     wait_until("the broker has the user", async || admits(broker.guard(), "admin")).await;
-    let client = &mut connect(&cluster.broker).await.signed("admin", SECRET);
+    let client = &mut connect(&cluster.configs[0]).await.signed("admin", SECRET);
     let user = |code, body: Value| Frame::request(code).with("username", "app").with_json(&body);
     let subject = |code| Frame::request(code).with("subject", "User:app");
     let rule = |code, resource: &str, action: &str| {
@@ -174,10 +128,10 @@ async fn rocketmq_commands_manage_users_and_rules() {
     wait_until("a request of RocketMQ 4 is rejected with advice", legacy).await;
     broker.stop().await;
 
-    cluster.broker.auth.mode = AuthMode::Off;
-    let broker = cluster.broker().await;
+    cluster.configs[0].auth.mode = AuthMode::Off;
+    let broker = cluster.start_broker(0).await;
     let unchecked =
-        connect(&cluster.broker).await.call(user(AUTH_CREATE_USER, json!({ "password": "s" }))).await;
+        connect(&cluster.configs[0]).await.call(user(AUTH_CREATE_USER, json!({ "password": "s" }))).await;
     assert_eq!(unchecked.expect("a response").code, denied, "the broker must not lend its identity");
     broker.stop().await;
     cluster.stop().await;
@@ -186,8 +140,8 @@ async fn rocketmq_commands_manage_users_and_rules() {
 #[tokio::test(flavor = "multi_thread")]
 #[expect(clippy::disallowed_methods, reason = "tests write fixture files directly")]
 async fn copy_bridges_outages_and_never_restores_a_revoked_user() {
-    let mut cluster = Cluster::start(1).await;
-    let broker = cluster.broker().await;
+    let (mut cluster, _hung) = Cluster::secured(1).await;
+    let broker = cluster.start_broker(0).await;
     for user in ["admin", "first", "second"] {
         cluster.set(user, true).await;
     }
@@ -197,7 +151,7 @@ async fn copy_bridges_outages_and_never_restores_a_revoked_user() {
 
     // An outdated copy is replaced. One that cannot be replaced is deleted, and written again later.
     cluster.set("first", false).await;
-    let broker = cluster.broker().await;
+    let broker = cluster.start_broker(0).await;
     wait_until("the copy is current", async || {
         std::fs::read(cluster.copy()).is_ok_and(|bytes| !bytes.windows(5).any(|name| name == b"first"))
     })
@@ -222,45 +176,45 @@ async fn copy_bridges_outages_and_never_restores_a_revoked_user() {
         [(flipped, false), (Vec::new(), false), (fixture(2), false), (fixture(1), true), (good, true)]
     {
         std::fs::write(cluster.copy(), bytes).expect("written");
-        let broker = cluster.broker().await;
+        let broker = cluster.start_broker(0).await;
         assert_eq!(["admin", "second"].map(|user| admits(broker.guard(), user)), [is_used, false]);
         broker.kill().await;
     }
 
     // Rebuilt name servers replace the copy only once they have a user.
-    std::fs::remove_dir_all(&cluster.configs[0].data).expect("removed");
-    cluster.run(1).await;
-    wait_until("the name server is ready", async || cluster.servers[0].readiness()().ready).await;
-    let broker = cluster.broker().await;
+    std::fs::remove_dir_all(&cluster.name_configs[0].data).expect("removed");
+    cluster.start_name_servers(1).await;
+    wait_until("the name server is ready", async || cluster.name_servers[0].readiness()().ready).await;
+    let broker = cluster.start_broker(0).await;
     tokio::time::sleep(Duration::from_millis(600)).await;
     assert!(admits(broker.guard(), "admin"));
     cluster.set("new", true).await;
     wait_until("the broker has the new user", async || admits(broker.guard(), "new")).await;
     assert!(!admits(broker.guard(), "admin"));
-    ok(&mut connect(&cluster.broker).await.signed("new", SECRET), Frame::request(AUTH_LIST_USER)).await;
+    ok(&mut connect(&cluster.configs[0]).await.signed("new", SECRET), Frame::request(AUTH_LIST_USER)).await;
     broker.stop().await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn name_server_without_quorum_never_returns_to_an_older_table() {
-    let mut cluster = Cluster::start(3).await;
+    let (mut cluster, _hung) = Cluster::secured(3).await;
     cluster.set("app", true).await;
-    wait_until("the user is installed", async || admits(cluster.servers[0].guard(), "app")).await;
+    wait_until("the user is installed", async || admits(cluster.name_servers[0].guard(), "app")).await;
     cluster.stop().await;
-    cluster.run(1).await;
-    wait_until("the checkpoint is installed", async || admits(cluster.servers[0].guard(), "app")).await;
+    cluster.start_name_servers(1).await;
+    wait_until("the checkpoint is installed", async || admits(cluster.name_servers[0].guard(), "app")).await;
 
-    cluster.run(3).await;
+    cluster.start_name_servers(3).await;
     cluster.set("app", false).await;
-    wait_until("the user is revoked", async || !admits(cluster.servers[0].guard(), "app")).await;
-    futures::future::join_all(cluster.servers.drain(..).map(NameServer::kill)).await;
-    cluster.run(1).await;
+    wait_until("the user is revoked", async || !admits(cluster.name_servers[0].guard(), "app")).await;
+    futures::future::join_all(cluster.name_servers.drain(..).map(NameServer::kill)).await;
+    cluster.start_name_servers(1).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(!admits(cluster.servers[0].guard(), "app"), "the deletion is only in the log");
+    assert!(!admits(cluster.name_servers[0].guard(), "app"), "the deletion is only in the log");
 
-    cluster.run(3).await;
+    cluster.start_name_servers(3).await;
     cluster.set("admin", true).await;
-    wait_until("the table is installed", async || admits(cluster.servers[0].guard(), "admin")).await;
+    wait_until("the table is installed", async || admits(cluster.name_servers[0].guard(), "admin")).await;
     cluster.stop().await;
 }

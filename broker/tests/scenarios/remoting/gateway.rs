@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use mq_broker::config::PortSection;
 use mq_broker::{Broker, Config, Deps};
-use mq_namesrv::NameServer;
 use mq_protocol::cluster::TransferLeadershipRequest;
-use mq_protocol::v2::MessageType;
 use mq_remoting::{Client, Frame, request, response};
 use mq_runtime::shutdown::Shutdown;
 use mq_store::fs::{File, HeldLock, OpenMode};
@@ -20,48 +18,21 @@ use serde_json::{Value, json};
 use super::routes::{code_over_tls, route_query};
 use super::support::{bodies, connect, ok, pull, send};
 use crate::support::{
-    OK, admin, cluster, deps, free_ports, leader, make_leader, put_topic, start, stop, stored, test_permit,
-    wait_for_leader, wait_until,
+    Cluster, OK, admin, cluster, deps, leader, make_leader, stored, wait_for_leader, wait_until,
 };
 
-/// One name server and a broker group with the topic `orders`, led by the first broker.
-struct Cluster {
-    dir: tempfile::TempDir,
-    _permit: tokio::sync::SemaphorePermit<'static>,
-    name_server: NameServer,
-    configs: Vec<Config>,
-    brokers: Vec<Broker>,
-}
-
 impl Cluster {
-    async fn start(count: usize) -> Self {
-        let (permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
-        let [raft, api] = free_ports().map(|port| format!("127.0.0.1:{port}"));
-        let mut config = mq_namesrv::Config {
-            cluster: "test".into(),
-            node: "n1".into(),
-            data: dir.path().join("n1"),
-            api_listen: api.clone(),
-            raft_listen: raft.clone(),
-            ..Default::default()
-        };
-        config.name.members = vec![mq_namesrv::MemberSection { node: "n1".into(), raft, api: api.clone() }];
-        let name_server = NameServer::start(&config, deps(), Shutdown::new()).await.expect("starts");
-        let mut configs = cluster(dir.path(), count);
-        for config in &mut configs {
-            config.name.members = vec![api.clone()];
-            config.remoting.stop_grace_ms = 600_000;
-        }
-        let brokers = start(&configs).await;
-        make_leader(&configs, &brokers, 0).await;
-        put_topic(&configs[0], "orders", MessageType::Normal).await;
-        let cluster = Self { dir, _permit: permit, name_server, configs, brokers };
+    /// Starts one name server and a broker group with the topic `orders`, led by the first broker.
+    async fn with_name_server(count: usize) -> Self {
+        let mut cluster = Self::plan(count, 1).await;
+        cluster.configs.iter_mut().for_each(|config| config.remoting.stop_grace_ms = 600_000);
+        cluster.start("orders").await;
         cluster.await_route(&Vec::from_iter(0..count)).await;
         cluster
     }
 
     async fn ask(&self, request: Frame) -> Frame {
-        let client = Client::connect(&self.name_server.api_address().to_string()).await;
+        let client = Client::connect(&self.name_servers[0].api_address().to_string()).await;
         client.expect("connects").call(request).await.expect("a response")
     }
 
@@ -80,7 +51,7 @@ impl Cluster {
 
     /// Starts a gateway that serves the broker group on its API port, and waits until the brokers can know it.
     async fn gateway(&self) -> (Config, Broker) {
-        let mut config = cluster(&self.dir.path().join("gateway"), 1).remove(0);
+        let mut config = cluster(&self.env.dir.path().join("gateway"), 1).remove(0);
         (config.node, config.name) = ("g1".into(), self.configs[0].name.clone());
         config.broker.group.clear();
         let listen = config.api_listen.clone();
@@ -96,11 +67,6 @@ impl Cluster {
     async fn lists_gateway(&self) -> bool {
         self.ask(entry(request::GET_KV_CONFIG, "REMOTING_GATEWAY", "g1")).await.code == response::SUCCESS
     }
-
-    async fn stop(self) {
-        stop(self.brokers).await;
-        self.name_server.stop().await;
-    }
 }
 
 fn entry(code: i32, namespace: &str, key: &str) -> Frame {
@@ -109,8 +75,9 @@ fn entry(code: i32, namespace: &str, key: &str) -> Frame {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_follow_the_members() {
-    let mut cluster = Cluster::start(3).await;
-    let (names, data) = (cluster.name_server.api_address().to_string(), cluster.dir.path().join("n1"));
+    let mut cluster = Cluster::with_name_server(3).await;
+    let (names, data) =
+        (cluster.name_servers[0].api_address().to_string(), cluster.env.dir.path().join("n1"));
     assert_eq!(code_over_tls(&names, &data, route_query("orders")).await, response::SUCCESS);
     let response = connect(&cluster.configs[0]).await.call(route_query("orders")).await.expect("a response");
     assert!(response.code != response::SUCCESS && response.remark.contains(&names), "{response:?}");
@@ -121,28 +88,26 @@ async fn routes_follow_the_members() {
     cluster.await_route(&[1, 0]).await;
     let deleted = cluster.ask(entry(request::DELETE_KV_CONFIG, "REMOTING_PORT", "broker-a/b1")).await;
     assert_eq!(deleted.code, response::SUCCESS);
-    cluster
-        .brokers
-        .push(Broker::start(cluster.configs[2].clone(), deps(), Shutdown::new()).await.expect("starts"));
+    cluster.brokers.push(cluster.start_broker(2).await);
     cluster.await_route(&[1, 0, 2]).await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_keeps_connections_through_a_leader_kill_without_name_servers() {
-    let cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::with_name_server(3).await;
     let (config, gateway) = cluster.gateway().await;
-    let Cluster { name_server, configs, mut brokers, .. } = cluster;
+    let Cluster { name_servers, configs, brokers, .. } = &mut cluster;
     let (mut producer, mut consumer) = (connect(&config).await, connect(&config).await);
     ok(&mut producer, send("orders", 0, "before", &[])).await;
     assert_eq!(bodies(&ok(&mut consumer, pull("readers", "orders", 0, 0, 0)).await), ["before"]);
     let waiting = consumer.send(pull("readers", "orders", 0, 1, 20_000)).await.expect("sent");
 
-    name_server.kill().await;
+    name_servers.remove(0).kill().await;
     brokers.remove(0).kill().await;
     // On a slow machine, the election can outlast the fixed deadline of a send.
     if !speed_bounds() {
-        wait_for_leader(&brokers).await;
+        wait_for_leader(brokers).await;
     }
     ok(&mut producer, send("orders", 0, "after", &[])).await;
     let mut pulled = consumer.response(waiting).await.expect("a response");
@@ -153,12 +118,12 @@ async fn gateway_keeps_connections_through_a_leader_kill_without_name_servers() 
     assert_eq!(stored(&configs[1], "orders").await, 2);
     assert!(gateway.readiness()().ready);
     gateway.stop().await;
-    stop(brokers).await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn brokers_reach_the_clients_of_a_gateway_until_it_stops() {
-    let cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::with_name_server(1).await;
     let (config, gateway) = cluster.gateway().await;
     let mut producer = connect(&config).await;
     let heartbeat = json!({"clientID": "behind@gateway", "producerDataSet": [{"groupName": "producers"}]});
@@ -176,7 +141,7 @@ async fn brokers_reach_the_clients_of_a_gateway_until_it_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_leader_forwards_and_never_leads_again() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::with_name_server(3).await;
     let mut client = connect(&cluster.configs[0]).await;
     ok(&mut client, send("orders", 0, "before", &[])).await;
     let leaving = cluster.brokers.remove(0);
@@ -207,7 +172,7 @@ async fn stopping_leader_forwards_and_never_leads_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_member_stops_without_a_grace_time() {
-    let cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::with_name_server(1).await;
     let mut client = connect(&cluster.configs[0]).await;
     ok(&mut client, send("orders", 0, "x", &[])).await;
     assert_eq!(futures::FutureExt::now_or_never(cluster.brokers[0].prepare_stop()), Some(()));
@@ -255,7 +220,7 @@ impl FileSystem for SlowRecovery {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_broker_forwards_while_it_recovers() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::with_name_server(3).await;
     let config = cluster.configs[0].clone();
     cluster.brokers.remove(0).kill().await;
     let fs = Arc::new(SlowRecovery {

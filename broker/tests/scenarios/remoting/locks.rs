@@ -4,9 +4,9 @@ use mq_broker::group::consume::Subscription;
 use mq_remoting::{Client, Frame, codec, request, response};
 use serde_json::{Value, json};
 
-use super::members::{Cluster, body, unregister};
+use super::members::{body, unregister};
 use super::support::{ok, pull, send};
-use crate::support::{default_waits, make_leader, put_group, stop};
+use crate::support::{Cluster, default_waits, make_leader, put_group, stop};
 
 fn queue(id: i64) -> Value {
     json!({ "topic": "t", "brokerName": "broker-a", "queueId": id })

@@ -1,79 +1,38 @@
 //! Heartbeats, consumer lists, retry topics and assignments.
 
 use std::io::ErrorKind;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mq_broker::Config;
 use mq_broker::config::{GroupSection, PortSection};
-use mq_broker::{Broker, Config, Deps};
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{ListClientsRequest, PutSubscriptionGroupRequest, PutTopicRequest};
-use mq_protocol::v2::{ClientType, MessageType};
+use mq_protocol::v2::ClientType;
 use mq_remoting::{Client, Frame, request, response};
-use mq_runtime::clock::{Clock, SystemClock};
-use mq_runtime::shutdown::Shutdown;
 use mq_timing::DEADLINE;
 use serde_json::{Value, json};
 
 use super::support::{connect, ok, send};
 use crate::support::{
-    OK, admin, cluster, default_waits, deps, digests, leader, make_leader, put_group, put_topic, stop,
-    test_permit, wait_until,
+    Cluster, OK, admin, cluster, default_waits, digests, make_leader, put_group, stop, test_permit,
+    wait_until,
 };
 
-/// The system clock with jumps forward.
-#[derive(Debug, Default)]
-pub struct JumpingClock {
-    skipped_ms: AtomicU64,
-    system: SystemClock,
-}
-
-impl Clock for JumpingClock {
-    fn wall_ms(&self) -> u64 {
-        self.system.wall_ms()
-    }
-
-    fn monotonic_ms(&self) -> u64 {
-        self.system.monotonic_ms() + self.skipped_ms.load(Ordering::SeqCst)
-    }
-}
-
-/// A broker group with the topic `t` of four queues and the consumer group `g`, led by its first node.
-pub struct Cluster {
-    pub configs: Vec<Config>,
-    pub brokers: Vec<Broker>,
-    clock: Arc<JumpingClock>,
-    _env: (tempfile::TempDir, tokio::sync::SemaphorePermit<'static>),
-}
-
 impl Cluster {
+    /// Starts a broker group with the topic `t` of four queues and the consumer group `g`, led by its first node.
     pub async fn new(nodes: usize) -> Self {
         Self::configured(nodes, |_| {}).await
     }
 
     pub async fn configured(nodes: usize, edit: impl Fn(&mut Config)) -> Self {
-        let env = (tempfile::tempdir().expect("a directory"), test_permit().await);
-        let mut configs = cluster(env.0.path(), nodes);
-        for config in &mut configs {
+        let mut cluster = Self::plan(nodes, 0).await;
+        for config in &mut cluster.configs {
             config.remoting.stop_grace_ms = 0;
             edit(config);
         }
-        let mut cluster = Self { configs, brokers: Vec::new(), clock: Arc::default(), _env: env };
-        cluster.start_stopped().await;
-        make_leader(&cluster.configs, &cluster.brokers, 0).await;
-        put_topic(&cluster.configs[0], "t", MessageType::Normal).await;
+        cluster.start("t").await;
         put_group(&cluster.configs[0], "g").await;
         cluster
-    }
-
-    /// Starts the nodes that are missing at the end of `brokers`.
-    pub async fn start_stopped(&mut self) {
-        for config in &self.configs[self.brokers.len()..] {
-            let deps = Deps { clock: self.clock.clone(), ..deps() };
-            self.brokers.push(Broker::start(config.clone(), deps, Shutdown::new()).await.expect("starts"));
-        }
-        wait_until("a leader is ready", async || leader(&self.brokers).is_some()).await;
     }
 
     pub async fn connect(&self, node: usize) -> Client {
@@ -85,10 +44,6 @@ impl Cluster {
         let mut client = self.connect(node).await;
         ok(&mut client, heartbeat(client_id, &[consumer("g", "*", 1)])).await;
         client
-    }
-
-    pub fn skip(&self, seconds: u64) {
-        self.clock.skipped_ms.fetch_add(seconds * 1_000, Ordering::SeqCst);
     }
 
     async fn ids(&self, group: &str) -> Vec<String> {
