@@ -32,7 +32,7 @@ use crate::group::ready::{Readiness, RestartCheck, gateway_readiness, readiness,
 use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
-use crate::service::{AdminService, BrokerService, members, subscriptions};
+use crate::service::{AdminService, BrokerService, ClusterView, members, subscriptions};
 use crate::tls::{Tls, TlsError};
 
 const METRICS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,6 +73,7 @@ pub struct Broker {
     client_address: SocketAddr,
     api_address: SocketAddr,
     admin: Arc<AdminService>,
+    cluster: Arc<ClusterView>,
     transport: Arc<Transport>,
     listeners: Listeners,
     /// Cancelled when a planned stop begins.
@@ -129,7 +130,7 @@ impl Broker {
         let services = Arc::new(Services::new(&config, &deps, disk, tasks.clone(), tls));
         services.service.metrics.open_files_max(connections.files);
         services.spawn_routing_tasks();
-        let BrokerService { guard, cluster, .. } = &*services.service;
+        let (guard, cluster) = (&services.service.guard, &services.cluster);
         acl::sync::start(
             Arc::clone(guard),
             Arc::clone(&cluster.name_servers),
@@ -139,14 +140,14 @@ impl Broker {
         )
         .await;
         let (started, leaving) = (CancellationToken::new(), tasks.token().child_token());
-        ports.publish(&services.service, &leaving);
+        ports.publish(&services.service, cluster, &leaving);
         let listeners = ports.serve(&services.admin, connections, &started);
         if let Err(error) = start::start_groups(&config, &deps, &transport, &services).await {
             // Release the files and ports of the groups that did start.
             tasks.shutdown().stop();
             listeners.all.iter().for_each(Listener::abort);
             join_all(listeners.all.iter().map(Listener::stop)).await;
-            join_all(services.service.cluster.groups.iter().map(|group| group.raft.shutdown())).await;
+            join_all(cluster.groups.iter().map(|group| group.raft.shutdown())).await;
             services.admin.witnesses.shutdown().await;
             transport.stop().await;
             return Err(error);
@@ -157,6 +158,7 @@ impl Broker {
             client_address: bound.client,
             api_address: bound.api,
             admin: Arc::clone(&services.admin),
+            cluster: Arc::clone(cluster),
             transport,
             listeners,
             leaving,
@@ -182,7 +184,7 @@ impl Broker {
 
     /// Returns the broker groups of this process.
     pub fn groups(&self) -> &Arc<Groups> {
-        &self.service().cluster.groups
+        &self.cluster.groups
     }
 
     /// Returns the witnesses that this process hosts.
@@ -214,7 +216,7 @@ impl Broker {
 
     /// Returns a closure that computes the `/readyz` response.
     pub fn readiness(&self) -> impl Fn() -> Readiness + Send + Sync + Clone + 'static {
-        let (cluster, leaving) = (Arc::clone(&self.service().cluster), self.leaving.clone());
+        let (cluster, leaving) = (Arc::clone(&self.cluster), self.leaving.clone());
         let config = &self.service().config;
         let remote: Option<Vec<_>> =
             config.is_gateway().then(|| config.remoting.port.iter().map(|port| port.group.clone()).collect());
@@ -297,6 +299,7 @@ impl BoundAddresses {
 struct Services {
     service: Arc<BrokerService>,
     admin: Arc<AdminService>,
+    cluster: Arc<ClusterView>,
     /// Whether any configured group had a directory before this start.
     has_served: bool,
 }
@@ -305,7 +308,16 @@ impl Services {
     fn new(config: &Config, deps: &Deps, disk: Arc<DiskMonitor>, tasks: Tasks, tls: Tls) -> Self {
         let address = own_client_address(config);
         let (store_host, clock) = (store_host(&address), Arc::clone(&deps.clock));
-        let service = Arc::new(BrokerService::new(config, address, store_host, clock, tasks, tls));
+        let cluster = Arc::new(ClusterView::new(config, &tls));
+        let service = Arc::new(BrokerService::new(
+            config,
+            Arc::clone(&cluster),
+            address,
+            store_host,
+            clock,
+            tasks,
+            tls,
+        ));
         let (settings, members) = (config.retention.clone(), Arc::default());
         let retention = Arc::new(Retention {
             settings,
@@ -317,12 +329,12 @@ impl Services {
         let mut directories = config.data_groups().map(|group| config.data.join(&group.name));
         let has_served = directories.any(|directory| deps.fs.exists(&directory).unwrap_or(false));
         let admin = Arc::new(AdminService { broker, random, disk, retention, witnesses: Arc::default() });
-        Self { service, admin, has_served }
+        Self { service, admin, cluster, has_served }
     }
 
     /// Makes a started broker group available to requests and spawns its background tasks.
     fn add_group(&self, group: &Arc<BrokerGroup>) {
-        let BrokerService { config, cluster, clients, tasks, .. } = &*self.service;
+        let (BrokerService { config, clients, tasks, .. }, cluster) = (&*self.service, &self.cluster);
         if self.has_served && group.raft.uuid().is_empty() {
             group.set_added();
         }
@@ -353,7 +365,7 @@ impl Services {
 
     /// Spawns what forwarding needs before any group has started.
     fn spawn_routing_tasks(&self) {
-        let BrokerService { cluster, tasks, .. } = &*self.service;
+        let (BrokerService { tasks, .. }, cluster) = (&*self.service, &self.cluster);
         tasks.spawn("routes", OnError::StopProcess, Arc::clone(&cluster.routes).run(tasks.token()));
         let (groups, routes) = (Arc::clone(&cluster.groups), Arc::clone(&cluster.routes));
         let run = name_server_discovery::run(groups, routes, Arc::clone(&cluster.forwarder), tasks.token());
@@ -361,7 +373,7 @@ impl Services {
     }
 
     fn spawn_background_tasks(&self) {
-        let BrokerService { config, cluster, tasks, .. } = &*self.service;
+        let (BrokerService { config, tasks, .. }, cluster) = (&*self.service, &self.cluster);
         let forwarder = Arc::clone(&cluster.forwarder);
         let status = move |address, timeout| admin::status(Arc::clone(&forwarder), address, timeout);
         if config.balance_leaders && config.data_groups().count() > 1 {
@@ -378,9 +390,9 @@ impl Services {
         tasks.spawn("delivery confirmations", OnError::StopProcess, run);
         let run = crate::service::metrics::sampler::run(Arc::clone(&self.admin), tasks.token());
         tasks.spawn("backlog metrics", OnError::StopProcess, run);
-        let (service, stop) = (Arc::clone(&self.service), tasks.token());
+        let (service, cluster, stop) = (Arc::clone(&self.service), Arc::clone(cluster), tasks.token());
         tasks.spawn("metrics", OnError::StopProcess, async move {
-            let BrokerService { cluster, clients, metrics, .. } = &*service;
+            let BrokerService { clients, metrics, .. } = &*service;
             while tokio::time::timeout(METRICS_REFRESH_INTERVAL, stop.cancelled()).await.is_err() {
                 metrics.refresh(&cluster.groups, clients);
                 metrics.health.refresh(&cluster.groups, &cluster.routes);

@@ -14,10 +14,10 @@ use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::context;
-use crate::cluster::admin::{AdminResponse, member_status};
-use crate::cluster::convert::decode_delivery;
 use crate::model::{self, Error, Resource};
 use crate::service::AdminService;
+use crate::service::wire::AdminResponse;
+use crate::service::wire::convert::decode_delivery;
 
 pub(super) struct AdminFrontend(pub Arc<AdminService>);
 
@@ -79,9 +79,12 @@ impl AdminFrontend {
         let broker = &self.0.broker;
         let other = context::header(request.metadata(), MEMBER).filter(|node| *node != broker.config.node);
         if let Some(node) = other {
-            let status =
-                member_status(&broker.cluster.groups, &broker.cluster.forwarder, node, request.get_ref());
-            return status.await.map(Response::new);
+            return self
+                .0
+                .relay_status(node, request.get_ref())
+                .await
+                .map(Response::new)
+                .map_err(Status::from_error);
         }
         let result = async { self.0.get_status(&context::parse(&request)?, request.get_ref()).await };
         result.await.map(Response::new).or_else(as_status)

@@ -12,9 +12,9 @@ use tonic::{Request, Response, Status};
 use super::context;
 use super::pending::PendingResponses;
 use super::remoting::RemotingFrontend;
-use crate::cluster::operations::{self, Reply};
 use crate::model::{ErrorCode, RequestContext, Result};
 use crate::service::BrokerService;
+use crate::service::wire::{Reply, UNKNOWN_OPERATION, operation_name};
 
 pub(super) struct ForwardedFrontend {
     pub service: Arc<BrokerService>,
@@ -31,11 +31,9 @@ impl Forwarding for ForwardedFrontend {
         request: Request<ForwardRequest>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let cx = context::parse(&request).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let operation = request
-            .into_inner()
-            .operation
-            .ok_or_else(|| Status::unimplemented(operations::UNKNOWN_OPERATION))?;
-        let (name, started) = (operations::name(&operation), Instant::now());
+        let operation =
+            request.into_inner().operation.ok_or_else(|| Status::unimplemented(UNKNOWN_OPERATION))?;
+        let (name, started) = (operation_name(&operation), Instant::now());
         let polls = matches!(operation, Operation::Pop(_) | Operation::Pull(_));
         let watches = matches!(&operation, Operation::Pop(request) if request.watch);
         let result = self.execute(&cx, operation, polls).await;

@@ -5,17 +5,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use mq_protocol::headers::GROUP_IDS;
-use mq_raft::GroupState;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
-use crate::group::Groups;
+use crate::service::BrokerService;
 
 /// Wraps the messaging service.
 #[derive(Clone)]
 pub(super) struct WithGroupIds<S> {
     pub inner: S,
-    pub groups: Arc<Groups>,
+    pub service: Arc<BrokerService>,
 }
 
 impl<S: NamedService> NamedService for WithGroupIds<S> {
@@ -40,7 +39,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<Q>) -> Self::Future {
-        let ids = request.uri().path().ends_with("/QueryRoute").then(|| header(&self.groups)).flatten();
+        let ids = request.uri().path().ends_with("/QueryRoute").then(|| header(&self.service)).flatten();
         let response = self.inner.call(request);
         let Some(ids) = ids else { return response };
         Box::pin(async move {
@@ -51,9 +50,7 @@ where
     }
 }
 
-fn header(groups: &Groups) -> Option<http::HeaderValue> {
-    let statuses = groups.serving().map(|group| group.raft.status());
-    let formed = statuses.filter(|status| status.state != GroupState::Waiting);
-    let ids: Vec<_> = formed.map(|status| format!("{}={}", status.group, status.group_uuid)).collect();
+fn header(service: &BrokerService) -> Option<http::HeaderValue> {
+    let ids: Vec<_> = service.group_ids().map(|(name, uuid)| format!("{name}={uuid}")).collect();
     ids.join(",").try_into().ok()
 }

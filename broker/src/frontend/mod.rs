@@ -36,8 +36,9 @@ use self::group_ids::WithGroupIds;
 use self::grpc::GrpcFrontend;
 use self::pending::PendingResponses;
 use self::remoting::RemotingFrontend;
-use crate::cluster::forward::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::service::AdminService;
+use crate::service::data::FAMILIES;
+use crate::service::wire::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 
 /// Returns the gRPC services of the client port and of the API port.
 pub(crate) fn routes(
@@ -54,12 +55,10 @@ pub(crate) fn routes(
     let grpc = Arc::new(GrpcFrontend::new(Arc::clone(&service), Arc::clone(&pending)));
     let sharing = limited!(QueueSharingServer::from_arc(Arc::clone(&grpc)));
     let messaging = limited!(MessagingServiceServer::from_arc(grpc));
-    let messaging = WithGroupIds { inner: messaging, groups: Arc::clone(&service.cluster.groups) };
+    let messaging = WithGroupIds { inner: messaging, service: Arc::clone(&service) };
     let groups = Arc::clone(admin);
-    let find = move |name: &str| {
-        groups.witnesses.named(name).or_else(|| Some(groups.group(name).ok()?.raft.clone()))
-    };
-    let backup = mq_raft::backup::service(Arc::new(find.clone()), crate::state::FAMILIES);
+    let find = move |name: &str| groups.raft_group(name);
+    let backup = mq_raft::backup::service(Arc::new(find.clone()), FAMILIES);
     let members = mq_raft::member_admin(Arc::new(find));
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())

@@ -1,6 +1,9 @@
 //! Request validation errors, raised before anything is proposed. Each message states the value and the rule.
 
-use mq_protocol::names::Invalid;
+use mq_protocol::FormatError;
+use mq_protocol::names::{Field, Invalid, Problem};
+
+use super::{BrokerError, Error};
 
 /// The reason why a request is rejected regardless of the group's state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,5 +70,18 @@ impl InvalidRequest {
             size if size <= max => Ok(size),
             size => Err(Self::BadRequest(format!("{field} must be at most {max}, got {size}"))),
         }
+    }
+}
+
+/// Converts the error for properties that pass validation but do not fit into a record.
+pub(crate) fn format_error(error: FormatError) -> Error {
+    match error {
+        FormatError::TooLong { value, limit, .. } => {
+            Invalid::new(Field::Properties, "", Problem::TooLong { value, limit }).into()
+        }
+        FormatError::Separator { key } => {
+            Invalid::new(Field::PropertyKey, &key, Problem::Character { found: '\u{1}', position: 0 }).into()
+        }
+        other => BrokerError::Internal { detail: other.to_string() }.into(),
     }
 }

@@ -18,6 +18,12 @@ pub(crate) fn property<'a>(message: &'a Message, key: &str) -> Option<&'a str> {
     properties::find(&message.properties, key)
 }
 
+/// Returns the retry count that a remoting consumer stored in its copy of a message, unless a redrive has replaced it.
+pub(crate) fn reconsume_times(record: &Record<'_>, overlay: &[u8]) -> i32 {
+    let replaced = properties::find(overlay, name::RECONSUME_TIME);
+    replaced.and_then(|count| count.parse().ok()).unwrap_or(record.reconsume_times)
+}
+
 /// Returns whether a topic holds the retries or the dead letters of a consumer group.
 pub(crate) fn is_derived(topic: &str) -> bool {
     topic.starts_with(RETRY_PREFIX) || topic.starts_with(DEAD_LETTER_PREFIX)

@@ -25,7 +25,7 @@ impl Broker {
             in_use.any(|group| condition(&group.raft.status()))
         };
         // Without name servers, routes name this node only.
-        if grace.is_zero() || !service.cluster.routes.has_name_servers() || !any_in_use(has_other_voter) {
+        if grace.is_zero() || !self.cluster.routes.has_name_servers() || !any_in_use(has_other_voter) {
             return;
         }
         tracing::info!(?grace, "serving remoting clients until they have moved; another signal ends this");

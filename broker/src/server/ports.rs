@@ -15,7 +15,7 @@ use crate::config::{Config, ConfigError};
 use crate::frontend;
 use crate::frontend::remoting::{self, RemotingFrontend};
 use crate::open_files::Connections;
-use crate::service::{AdminService, BrokerService};
+use crate::service::{AdminService, BrokerService, ClusterView};
 
 /// Clients with `vipChannelEnabled` subtract this from the port in a route.
 const VIP_OFFSET: u16 = 2;
@@ -68,8 +68,13 @@ impl Ports {
     }
 
     /// Spawns the tasks that make the remoting ports known and find the leaders behind them.
-    pub(super) fn publish(&self, service: &BrokerService, leaving: &CancellationToken) {
-        let BrokerService { config, cluster, tasks, .. } = service;
+    pub(super) fn publish(
+        &self,
+        service: &BrokerService,
+        cluster: &ClusterView,
+        leaving: &CancellationToken,
+    ) {
+        let BrokerService { config, tasks, .. } = service;
         if !cluster.routes.has_name_servers() {
             return;
         }

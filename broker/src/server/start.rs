@@ -120,7 +120,7 @@ impl StartContext {
                     return Err(error);
                 }
                 tracing::error!(group = name, remaining, %error, "group failed to start; others continue");
-                self.services.service.cluster.groups.set_start_error(name, error.to_string());
+                self.services.cluster.groups.set_start_error(name, error.to_string());
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -168,7 +168,7 @@ async fn start_group(context: &StartContext, section: &GroupSection) -> StartRes
     let (disk, quorum) = (Arc::clone(disk), Arc::clone(&group.quorum_capacity));
     group.raft.set_capacity_check(Arc::new(GroupCapacity { disk, quorum }));
     if let Some(own) = own {
-        let forwarder = Arc::clone(&services.service.cluster.forwarder);
+        let forwarder = Arc::clone(&services.cluster.forwarder);
         let run = addresses::run(Arc::clone(&group), own, forwarder, tasks.token());
         tasks.spawn("member addresses", OnError::StopProcess, run);
     }

@@ -18,7 +18,7 @@ use mq_store::Term;
 pub(crate) use self::assignment::Strategy;
 pub(crate) use self::upkeep::run;
 use super::subscriptions::{CONCURRENT_SUBSCRIPTIONS, Coverage};
-use super::{BrokerService, validate};
+use super::{BrokerService, Leader, validate};
 use crate::group::BrokerGroup;
 use crate::group::members::LockRequest;
 use crate::group::members::contacts::MemberId;
@@ -29,10 +29,9 @@ impl BrokerService {
     /// Records a consumer's heartbeat for one group, creating the group and its retry topic if necessary.
     pub(crate) async fn register_consumer(
         &self,
-        broker: &BrokerGroup,
+        Leader { group: broker, term }: Leader<'_>,
         member: &MemberId,
         registration: &ConsumerRegistration,
-        term: Term,
         deadline: Instant,
     ) -> Result<()> {
         let names = registration.subscriptions.iter().map(|subscription| subscription.topic.as_str());
@@ -138,9 +137,8 @@ impl BrokerService {
     /// Removes a consumer that is shutting down, after storing its offsets. Its locks stay until it releases them or they expire.
     pub(crate) async fn unregister_consumer(
         &self,
-        broker: &BrokerGroup,
+        Leader { group: broker, term }: Leader<'_>,
         member: MemberId,
-        term: Term,
         deadline: Instant,
     ) -> Result<()> {
         names::group(&member.group)?;
@@ -149,20 +147,35 @@ impl BrokerService {
         Ok(broker.remove_members(&[member], "unregistered", term, deadline).await?)
     }
 
-    /// Records that a connection of a consumer has ended. It is removed unless it has another one shortly.
-    pub(crate) fn consumer_disconnected(&self, broker: &BrokerGroup, member: MemberId) -> Result<()> {
-        names::group(&member.group)?;
-        names::client_id(&member.client_id)?;
-        broker.members.contacts.lock().disconnected(member, broker.raft.lease_now());
-        Ok(())
+    /// Records that a connection of a consumer has ended. It is removed from `groups` unless it has another one shortly.
+    /// Returns the term, which the caller repeats as `reported_in` to confirm that this leader has kept the report.
+    pub(crate) async fn consumer_disconnected(
+        &self,
+        Leader { group: broker, term }: Leader<'_>,
+        client_id: &str,
+        groups: &[&str],
+        reported_in: Option<Term>,
+        deadline: Instant,
+    ) -> Result<Term> {
+        if reported_in == Some(term) {
+            // A leader without a quorum cannot have removed the member.
+            broker.read_barrier(deadline).await?;
+            return Ok(term);
+        }
+        for &group in groups {
+            names::group(group)?;
+            names::client_id(client_id)?;
+            let member = MemberId { group: group.to_owned(), client_id: client_id.to_owned() };
+            broker.members.contacts.lock().disconnected(member, broker.raft.lease_now());
+        }
+        Ok(term)
     }
 
     /// Locks queues or renews their locks. Returns for each queue whether the client holds it now.
     pub(crate) async fn lock_queues(
         &self,
-        broker: &BrokerGroup,
+        Leader { group: broker, term }: Leader<'_>,
         request: &LockRequest,
-        term: Term,
         deadline: Instant,
     ) -> Result<Vec<bool>> {
         let topics: Vec<_> = request.queues.iter().map(|(topic, _)| topic.as_str()).collect();
@@ -173,9 +186,8 @@ impl BrokerService {
     /// Releases the queues that the client holds, after storing the offsets from which the next holder starts.
     pub(crate) async fn unlock_queues(
         &self,
-        broker: &BrokerGroup,
+        Leader { group: broker, term }: Leader<'_>,
         request: &LockRequest,
-        term: Term,
         deadline: Instant,
     ) -> Result<()> {
         names::group(&request.member.group)?;

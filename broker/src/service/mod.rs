@@ -7,6 +7,7 @@ mod access;
 mod admin;
 pub mod clients;
 mod consumer_group;
+pub(crate) mod data;
 mod delivery_tracker;
 mod heartbeat;
 pub(crate) mod members;
@@ -24,6 +25,7 @@ pub(crate) mod subscriptions;
 mod transaction;
 mod transaction_check;
 pub(crate) mod validate;
+pub(crate) mod wire;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,12 +40,18 @@ use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 
 pub use self::admin::AdminService;
-pub(crate) use self::admin::{MemberReport, QueueProgress, Selection, Storage, TopicProgress, TopicSettings};
+pub(crate) use self::admin::{
+    Consumers, Gathered, GroupRequest, MemberReport, ProgressScope, QueueProgress, Storage, TopicProgress,
+    TopicSettings, Usage, cluster_progress,
+};
 use self::clients::Clients;
 use self::clients::producers::Producers;
 use self::delivery_tracker::DeliveryTracker;
 use self::metrics::Metrics;
+pub(crate) use self::offsets::OffsetQuery;
 use self::placement::ConfirmedTopics;
+pub(crate) use self::relay::{Leader, Replica};
+pub(crate) use self::routing::local::LocalGroup;
 use crate::cluster::availability::Availability;
 use crate::cluster::forward::{Forwarder, Operation};
 use crate::cluster::other_brokers::OtherBrokers;
@@ -59,7 +67,8 @@ const RELAYED_HEARTBEATS_MAX: usize = 2_048;
 pub struct BrokerService {
     pub(crate) config: Config,
     pub(crate) guard: Arc<Guard>,
-    pub(crate) cluster: Arc<ClusterView>,
+    /// Private, so that no front end can reach a broker group. The start-up code has its own reference.
+    cluster: Arc<ClusterView>,
     pub(crate) clients: Arc<Clients>,
     pub(crate) producers: Arc<Producers>,
     pub(crate) sessions: Arc<sessions::Sessions>,
@@ -91,7 +100,7 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    fn new(config: &Config, tls: &Tls) -> Self {
+    pub(crate) fn new(config: &Config, tls: &Tls) -> Self {
         let leader_wait = Duration::from_millis(config.limits.leader_wait_ms_max);
         let forwarder =
             Arc::new(Forwarder::new(config.node.clone(), leader_wait).with_tls(tls.nodes().clone()));
@@ -111,6 +120,7 @@ impl ClusterView {
 impl BrokerService {
     pub(crate) fn new(
         config: &Config,
+        cluster: Arc<ClusterView>,
         client_address: String,
         store_host: SocketAddr,
         clock: Arc<dyn Clock>,
@@ -120,7 +130,7 @@ impl BrokerService {
         Self {
             config: config.clone(),
             guard: Guard::new(&config.cluster, &config.auth, config.node_tls.mode),
-            cluster: Arc::new(ClusterView::new(config, &tls)),
+            cluster,
             clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
             producers: Arc::default(),
             sessions: Arc::default(),
@@ -140,7 +150,7 @@ impl BrokerService {
     }
 
     /// Returns how long to wait for a commit.
-    pub(crate) fn commit_by(&self, cx: &RequestContext) -> Instant {
+    fn commit_by(&self, cx: &RequestContext) -> Instant {
         cx.respond_by().min(Instant::now() + Duration::from_millis(self.config.limits.commit_wait_ms_max))
     }
 }

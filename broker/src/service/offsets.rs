@@ -2,13 +2,27 @@
 
 mod remoting;
 
+use std::time::Instant;
+
 use super::settle::subscription;
-use super::{BrokerService, serve, validate};
+use super::{BrokerService, Leader, serve, validate};
+use crate::group::BrokerGroup;
 use crate::group::consume::{QueueName, SearchBy};
 use crate::model::{
-    BrokerError, CommitOffsetRequest, Error, ErrorCode, GetOffsetRequest, RequestContext, Result,
+    BrokerError, CommitOffsetRequest, Error, ErrorCode, GetOffsetRequest, RequestContext, Resource, Result,
     SearchOffsetRequest,
 };
+
+/// The offset to search for in a queue. Times are store times in ms.
+#[derive(Clone, Copy)]
+pub(crate) enum OffsetQuery {
+    First,
+    End,
+    /// The first message stored at or after the time, or the end.
+    Since(u64),
+    /// The last message stored at or before the time, or the first offset.
+    Until(u64),
+}
 
 impl BrokerService {
     /// Stores a consumer group's offset in a queue.
@@ -59,26 +73,71 @@ impl BrokerService {
         serve::<SearchOffsetRequest>(cx, async {
             let queue = &request.queue;
             validate::topic(&queue.topic)?;
-            let by = match request.store_time_ms {
-                Some(ms) => SearchBy::Time(ms),
-                None if request.end => SearchBy::End,
-                None => SearchBy::First,
+            let query = match request.store_time_ms {
+                Some(ms) => OffsetQuery::Since(ms),
+                None if request.end => OffsetQuery::End,
+                None => OffsetQuery::First,
             };
             let target = self.cluster.topic_target(cx, &queue.topic, queue.broker_group.as_deref()).await?;
-            let result = self.cluster.on_leader(cx, &target, &request, |broker, _| async move {
-                broker.read_barrier(self.commit_by(cx)).await?;
-                let name = QueueName {
-                    namespace: &queue.topic.namespace,
-                    topic: &queue.topic.name,
-                    queue: queue.id,
-                };
-                let found =
-                    tokio::time::timeout_at(cx.respond_by().into(), broker.open()?.consumer.search(name, by))
-                        .await;
-                Ok(found.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset search" }))?)
+            let result = self.cluster.on_leader(cx, &target, &request, |broker, _| {
+                let search = search(broker, queue_name(&queue.topic, queue.id), query);
+                after_barrier(cx, broker, self.commit_by(cx), search)
             });
             result.await
         })
         .await
+    }
+
+    /// Like [`Self::search_offset`], on the leader.
+    pub(crate) async fn find_offset(
+        &self,
+        cx: &RequestContext,
+        Leader { group, .. }: Leader<'_>,
+        (topic, queue): (&Resource, u32),
+        query: OffsetQuery,
+    ) -> Result<u64> {
+        validate::topic(topic)?;
+        after_barrier(cx, group, cx.respond_by(), search(group, queue_name(topic, queue), query)).await
+    }
+
+    /// Returns the store time of a queue's first message.
+    pub(crate) async fn earliest_store_time(
+        &self,
+        cx: &RequestContext,
+        Leader { group, .. }: Leader<'_>,
+        (topic, queue): (&Resource, u32),
+    ) -> Result<Option<u64>> {
+        validate::topic(topic)?;
+        let search = async { group.open()?.consumer.earliest_store_time(queue_name(topic, queue)).await };
+        after_barrier(cx, group, cx.respond_by(), search).await
+    }
+}
+
+fn queue_name(topic: &Resource, queue: u32) -> QueueName<'_> {
+    QueueName { namespace: &topic.namespace, topic: &topic.name, queue }
+}
+
+/// Runs a search after a read barrier. A deposed leader would report an end that consumers have already passed.
+async fn after_barrier<T>(
+    cx: &RequestContext,
+    broker: &BrokerGroup,
+    barrier_deadline: Instant,
+    search: impl Future<Output = Result<T, BrokerError>>,
+) -> Result<T> {
+    broker.read_barrier(barrier_deadline).await?;
+    let found = tokio::time::timeout_at(cx.respond_by().into(), search).await;
+    Ok(found.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset search" }))?)
+}
+
+async fn search(broker: &BrokerGroup, name: QueueName<'_>, query: OffsetQuery) -> Result<u64, BrokerError> {
+    let consumer = &broker.open()?.consumer;
+    match query {
+        OffsetQuery::First => consumer.search(name, SearchBy::First).await,
+        OffsetQuery::End => consumer.search(name, SearchBy::End).await,
+        OffsetQuery::Since(time) => consumer.search(name, SearchBy::Time(time)).await,
+        OffsetQuery::Until(time) => {
+            let later = consumer.search(name, SearchBy::Time(time + 1)).await?;
+            Ok(later.saturating_sub(1).max(consumer.search(name, SearchBy::First).await?))
+        }
     }
 }

@@ -1,41 +1,73 @@
 //! Takes a remoting request to the leader of its broker group.
 
-use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
+use futures::future::BoxFuture;
 use mq_store::Term;
 
-use super::routing::Target;
 use super::{BrokerService, traced};
-use crate::cluster::forward::Operation as _;
+use crate::cluster::forward::Operation;
 use crate::group::BrokerGroup;
-use crate::model::{BrokerError, Forwarding, Outcome, RemotingRequest, RequestContext, Result, TermFence};
+use crate::model::{Forwarding, Outcome, RequestContext, Result, TermFence};
+
+/// This node's leadership of a broker group in one term. A front end can only pass it back to the service.
+#[derive(Clone, Copy)]
+pub(crate) struct Leader<'a> {
+    pub(super) group: &'a BrokerGroup,
+    pub(super) term: Term,
+}
+
+impl<'a> Leader<'a> {
+    pub(crate) fn replica(self) -> Replica<'a> {
+        Replica(self.group)
+    }
+}
+
+/// This node's member of a broker group, in any role.
+#[derive(Clone, Copy)]
+pub(crate) struct Replica<'a>(pub(super) &'a BrokerGroup);
+
+impl Replica<'_> {
+    pub(crate) fn leads(self) -> bool {
+        self.0.leads()
+    }
+
+    pub(crate) fn node_id(self) -> u64 {
+        self.0.raft.node_id()
+    }
+
+    /// Returns whether this member has applied the creation of a topic.
+    pub(crate) fn has_topic(self, name: &str) -> bool {
+        self.0.topic("", name).is_some()
+    }
+}
 
 impl BrokerService {
-    /// Runs `execute` if this node leads the broker group, and otherwise forwards the request. Returns the encoded response.
+    /// Returns this node's member of a broker group, if it is serving.
+    pub(crate) fn replica(&self, broker_group: &str) -> Option<Replica<'_>> {
+        self.cluster.groups.serving_named(broker_group).map(|group| Replica(group))
+    }
+
+    /// Runs `execute` if this node leads the broker group, and otherwise forwards the request.
     ///
     /// A request is repeated after an unknown outcome, so `execute` must be idempotent. If it overwrites state, the
     /// request also needs a [`TermFence`].
-    pub(crate) async fn relay<F: Future<Output = Result<Bytes>> + Send>(
+    pub(crate) async fn relay<R: Operation>(
         &self,
         cx: &RequestContext,
-        request: &RemotingRequest,
-        execute: impl Fn(Arc<BrokerGroup>, Term) -> F + Send + Sync,
-    ) -> Result<Bytes> {
+        broker_group: &str,
+        request: &R,
+        execute: for<'a> fn(&'a R, Leader<'a>) -> BoxFuture<'a, Result<R::Response>>,
+    ) -> Result<R::Response> {
         let attempt = || async {
-            let target = self.cluster.named_target(&request.broker_group)?;
-            let (execute, found) = (&execute, &target);
-            let local = |_, term| async move {
-                let Target::Local(group) = found else {
-                    return Err(BrokerError::NotLeader { leader: None }.into());
-                };
+            let target = self.cluster.named_target(broker_group)?;
+            let result = self.cluster.on_leader(cx, &target, request, |group, term| async move {
                 group.require_remoting()?;
-                execute(Arc::clone(group), term).await
-            };
-            self.cluster.on_leader(cx, &target, request, local).await
+                execute(request, Leader { group, term }).await
+            });
+            result.await
         };
-        traced(cx, RemotingRequest::NAME, async {
+        traced(cx, R::NAME, async {
             match attempt().await {
                 // The wait for a leader counts from the start of an attempt, and a long poll has used it up.
                 Err(error)

@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::consumer_registration::Style;
 use mq_protocol::names::{self, Problem, RETRY_PREFIX};
-use mq_store::Term;
 
 use super::routing::lookup;
 use super::settle::subscription;
 use super::subscriptions::Coverage;
-use super::{BrokerService, validate};
+use super::{BrokerService, Leader, validate};
 use crate::group::consume::{ConsumeService, Correction, Filter, Mode, QueueName, QueueRead, ResetTo};
 use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, Delivery, Error, ErrorCode, RequestContext, Resource, Result};
@@ -185,8 +184,7 @@ impl BrokerService {
     pub(crate) async fn pull_on_leader(
         &self,
         cx: &RequestContext,
-        broker: &BrokerGroup,
-        term: Term,
+        Leader { group: broker, term }: Leader<'_>,
         pull: &RemotingPull,
     ) -> Result<Pulled> {
         let (source @ GroupQueue { group, topic, .. }, open) = (&pull.source, broker.open()?);
@@ -398,8 +396,9 @@ impl<'a> Attempt<'a> {
         if !self.is_push && !is_reused {
             return Ok(suggested);
         }
-        // The topic was recreated or the broker group recovered. The consumer has seen none of the new
-        // messages, and commits its old offset for a while, so this needs a fence.
+        // The offset is beyond the end, so it says nothing about what the consumer has seen. It may date from before the topic
+        // was recreated or the broker group recovered, but a push consumer is corrected whatever the cause. The consumer
+        // commits that offset for a while, so this needs a fence.
         let restart = consumer.cursor(key).map_or(min, |cursor| cursor.offset);
         let correction = if is_reused { Correction::stale(restart) } else { Correction::current(restart) };
         self.pull.source.fence(consumer, correction, deadline).await?;

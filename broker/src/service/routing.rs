@@ -1,5 +1,7 @@
 //! Finds the broker group that serves a request, and the routes of a topic.
 
+pub(super) mod local;
+
 use std::sync::Arc;
 use std::time::Instant;
 

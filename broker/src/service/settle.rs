@@ -6,8 +6,9 @@ use std::num::NonZeroU64;
 
 use mq_protocol::token::ReceiptHandle;
 
-use super::{BrokerService, serve, validate};
+use super::{BrokerService, Leader, serve, validate};
 use crate::group::consume::{InvisibleChange, Subscription};
+use crate::group::send_back::SendBack;
 use crate::model::{
     AckRequest, BrokerError, ChangeInvisibleRequest, DeadLetterRequest, Error, InvalidRequest,
     RequestContext, Resource, Result,
@@ -115,6 +116,17 @@ impl BrokerService {
             result.await
         })
         .await
+    }
+
+    /// Schedules the retry of a message that a remoting consumer failed to process.
+    pub(crate) async fn send_back(
+        &self,
+        cx: &RequestContext,
+        leader: Leader<'_>,
+        request: &SendBack<'_>,
+    ) -> Result<()> {
+        leader.group.send_back(request, leader.term, self.commit_by(cx)).await?;
+        Ok(())
     }
 }
 

@@ -4,8 +4,8 @@ use mq_protocol::cluster::ItemRef;
 use mq_protocol::token::TransactionId;
 
 use super::routing::lookup;
-use super::{BrokerService, serve, validate};
-use crate::group::transaction::{End, lost_transaction};
+use super::{BrokerService, Leader, serve, validate};
+use crate::group::transaction::{End, HalfRef, lost_transaction};
 use crate::model::{EndTransactionRequest, InvalidRequest, RequestContext, Result};
 
 impl BrokerService {
@@ -29,5 +29,17 @@ impl BrokerService {
             result.await
         })
         .await
+    }
+
+    /// Commits or rolls back a half message that a remoting producer names by its offsets.
+    pub(crate) async fn end_remoting_transaction(
+        &self,
+        cx: &RequestContext,
+        leader: Leader<'_>,
+        half: HalfRef<'_>,
+        end: End,
+    ) -> Result<()> {
+        leader.group.end_remoting_transaction(half, end, leader.term, self.commit_by(cx)).await?;
+        Ok(())
     }
 }

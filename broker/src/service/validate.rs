@@ -6,7 +6,8 @@ use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
 
 use crate::config::Limits;
-use crate::model::{ClientType, InvalidRequest, RequestContext, Resource, SendRequest};
+use crate::group::consume::Filter;
+use crate::model::{BrokerError, ClientType, InvalidRequest, RequestContext, Resource, SendRequest};
 
 /// Maximum number of messages in one send. The official clients send one, the Rust client up to 256.
 pub(crate) const MESSAGES_MAX: usize = 1_024;
@@ -107,6 +108,11 @@ pub(crate) fn invisible_duration(value: i64, min: u64, max: u64) -> Result<Durat
         Ok(ms) if (min..=max).contains(&ms) => Ok(Duration::from_millis(ms)),
         _ => Err(InvalidRequest::InvisibleTime { value, min, max }),
     }
+}
+
+/// Checks that a filter expression can be parsed.
+pub(crate) fn filter(expression: &str, sql: bool) -> std::result::Result<(), BrokerError> {
+    Filter::parse(expression, sql).map(drop)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::progress::{Name, Progress, Totals};
+use crate::service::cluster_progress::{Name, Progress, Totals};
 
 use crate::model::{ClientInfo, RequestContext};
 use crate::service::AdminService;
@@ -77,7 +77,7 @@ impl History {
             }
             let cx = RequestContext::new(ClientInfo::default(), Some(INTERVAL * 2));
             let request = GetConsumerProgressRequest::default();
-            let progress = stop.run_until_cancelled(Progress::fetch(&admin, &cx, &request)).await;
+            let progress = stop.run_until_cancelled(admin.cluster_progress(&cx, &request)).await;
             let progress = progress.and_then(Result::ok);
             // A partial sum would look like a recovery, so it leaves a gap instead.
             self.record(progress.filter(|progress| progress.gaps.is_empty()), Instant::now());

@@ -8,7 +8,6 @@ mod gate;
 mod history;
 mod layout;
 mod params;
-mod progress;
 mod session;
 mod views;
 mod widgets;

@@ -4,15 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, join_all};
 use mq_auth::{AuditedChange, Caller};
 use mq_protocol::{cluster as c, v2};
 
 use super::history::History;
 use super::params::Params;
-use crate::model::{ClientInfo, Error, ErrorCode, InvalidRequest, Principal, RequestContext, Result};
-use crate::service::AdminService;
+use crate::model::{ClientInfo, InvalidRequest, Principal, RequestContext, Result};
+use crate::service::cluster_progress::Progress;
+use crate::service::{AdminService, Gathered, GroupRequest};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -21,37 +20,11 @@ pub(super) trait Rpc: prost::Message + Clone + 'static {
     const PATH: &'static str;
 }
 
-/// A request to one broker group.
-pub(super) trait GroupRpc: Rpc {
-    type Response: Send;
-
-    fn execute<'a>(
-        self,
-        admin: &'a AdminService,
-        cx: &'a RequestContext,
-        group: &'a str,
-    ) -> BoxFuture<'a, Result<Self::Response>>;
-}
-
 macro_rules! rpcs {
-    ($($request:ident = $path:literal $(, $method:ident -> $response:ident)?;)+) => {$(
+    ($($request:ident = $path:literal;)+) => {$(
         impl Rpc for c::$request {
             const PATH: &'static str = concat!("/raftmq.cluster.v1.", $path);
         }
-
-        $(impl GroupRpc for c::$request {
-            type Response = c::$response;
-
-            fn execute<'a>(
-                mut self,
-                admin: &'a AdminService,
-                cx: &'a RequestContext,
-                group: &'a str,
-            ) -> BoxFuture<'a, Result<Self::Response>> {
-                self.group = group.to_owned();
-                async move { admin.in_broker_group(cx, group, &self, admin.$method(cx, &self)).await }.boxed()
-            }
-        })?
     )+};
 }
 
@@ -62,57 +35,18 @@ rpcs! {
     ListClientsRequest = "BrokerAdmin/ListClients";
     ListAllClientsRequest = "ClientAdmin/ListAllClients";
     GetConsumerProgressRequest = "MessageAdmin/GetConsumerProgress";
-    ListTopicsRequest = "BrokerAdmin/ListTopics", list_topics -> ListTopicsResponse;
-    QueueOffsetsRequest = "BrokerAdmin/QueueOffsets", queue_offsets -> QueueOffsetsResponse;
-    ReadQueueRequest = "BrokerAdmin/ReadQueue", read_queue -> ReadQueueResponse;
-    FindMessagesRequest = "BrokerAdmin/FindMessages", find_messages -> FindMessagesResponse;
-    ReadTopicRequest = "MessageAdmin/ReadTopic", read_topic -> ReadTopicResponse;
-    ExplainMessageRequest = "MessageAdmin/ExplainMessage", explain_message -> ExplainMessageResponse;
-    ListDeadLettersRequest = "MessageAdmin/ListDeadLetters", list_dead_letters -> ListDeadLettersResponse;
-    RedriveDeadLettersRequest = "MessageAdmin/RedriveDeadLetters", redrive_dead_letters -> RedriveDeadLettersResponse;
+    ListTopicsRequest = "BrokerAdmin/ListTopics";
+    QueueOffsetsRequest = "BrokerAdmin/QueueOffsets";
+    ReadQueueRequest = "BrokerAdmin/ReadQueue";
+    FindMessagesRequest = "BrokerAdmin/FindMessages";
+    ReadTopicRequest = "MessageAdmin/ReadTopic";
+    ExplainMessageRequest = "MessageAdmin/ExplainMessage";
+    ListDeadLettersRequest = "MessageAdmin/ListDeadLetters";
+    RedriveDeadLettersRequest = "MessageAdmin/RedriveDeadLetters";
 }
 
 impl Rpc for v2::SendMessageRequest {
     const PATH: &'static str = "/apache.rocketmq.v2.MessagingService/SendMessage";
-}
-
-/// The responses of several broker groups.
-pub(super) struct Gathered<T> {
-    pub found: Vec<(String, T)>,
-    /// One sentence for each broker group that did not respond.
-    pub gaps: Vec<String>,
-}
-
-/// Sends a request to each of `groups`, without authorization. A broker group that lacks the topic or consumer group is
-/// left out. Fails if none has a result.
-pub(super) async fn gather<R: GroupRpc>(
-    admin: &AdminService,
-    cx: &RequestContext,
-    groups: Vec<String>,
-    request: &R,
-) -> Result<Gathered<R::Response>> {
-    let calls: Vec<_> = groups.iter().map(|group| request.clone().execute(admin, cx, group)).collect();
-    let results = join_all(calls).await;
-    let (mut found, mut gaps, mut failure, mut absence) = (Vec::new(), Vec::new(), None, None);
-    for (group, result) in groups.into_iter().zip(results) {
-        match result {
-            Ok(response) => found.push((group, response)),
-            Err(error)
-                if matches!(error.code, ErrorCode::TopicNotFound | ErrorCode::ConsumerGroupNotFound) =>
-            {
-                absence = Some(error);
-            }
-            Err(error) => {
-                let reason = AdminService::reason_for_no_result(&error);
-                gaps.push(format!("No result from {group}: {reason}."));
-                failure = Some(Error::new(error.code, format!("no result from {group}: {reason}")));
-            }
-        }
-    }
-    match failure.or(absence) {
-        Some(error) if found.is_empty() => Err(error),
-        _ => Ok(Gathered { found, gaps }),
-    }
 }
 
 /// An admitted request.
@@ -156,19 +90,24 @@ impl Session {
     }
 
     /// Sends a request to one broker group.
-    pub(super) async fn call<R: GroupRpc>(&self, group: &str, request: &R) -> Result<R::Response> {
+    pub(super) async fn call<R: Rpc + GroupRequest>(&self, group: &str, request: &R) -> Result<R::Response> {
         let cx = self.context();
         self.authorized(request, request.clone().execute(&self.admin, &cx, group)).await
     }
 
     /// Sends a request to the named broker group, or to all if the name is empty.
-    pub(super) async fn gather<R: GroupRpc>(
+    pub(super) async fn gather<R: Rpc + GroupRequest>(
         &self,
         group: &str,
         request: &R,
     ) -> Result<Gathered<R::Response>> {
         let (cx, groups) = (self.context(), self.broker_groups(group)?);
-        self.authorized(request, gather(&self.admin, &cx, groups, request)).await
+        self.authorized(request, self.admin.gather(&cx, groups, request)).await
+    }
+
+    /// Fetches the progress of consumer groups in all broker groups.
+    pub(super) async fn progress(&self, request: &c::GetConsumerProgressRequest) -> Result<Progress> {
+        self.authorized(request, self.admin.cluster_progress(&self.context(), request)).await
     }
 
     /// Returns the named broker group, or all if the name is empty.

@@ -8,12 +8,12 @@ use mq_protocol::v2;
 use tonic::metadata::MetadataMap;
 
 use super::language::Language;
-use crate::cluster::convert::{decode_duration, decode_resource};
 use crate::config::Limits;
 use crate::frontend::context::{header, truncated};
-use crate::group::produce::format_error;
+use crate::model::format_error;
 use crate::model::{self, BrokerError, Error, ErrorCode, InvalidRequest, Result};
 use crate::service::validate;
+use crate::service::wire::convert::{decode_duration, decode_resource};
 
 fn bad_request(text: impl ToString) -> Error {
     InvalidRequest::BadRequest(text.to_string()).into()

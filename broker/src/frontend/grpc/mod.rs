@@ -22,8 +22,8 @@ use tonic::{Request, Response, Status, Streaming};
 use self::call::Call;
 use self::language::Language;
 use super::pending::PendingResponses;
-use crate::cluster::convert::{decode_resource, signed};
 use crate::model::{self, ErrorCode, InvalidRequest, Result};
+use crate::service::wire::convert::{decode_resource, signed};
 use crate::service::{BrokerService, validate};
 
 type Reply<T> = tonic::Result<Response<T>>;

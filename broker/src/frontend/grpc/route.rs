@@ -6,8 +6,8 @@ use mq_protocol::{headers, topic_type, v2};
 
 use super::call::Call;
 use super::{GrpcFrontend, address};
-use crate::cluster::convert::encode_resource;
 use crate::model::{BrokerError, Resource, Result, Route};
+use crate::service::wire::convert::encode_resource;
 
 impl GrpcFrontend {
     /// Returns the queues of a topic, with the addresses at which this client reaches them.

@@ -11,8 +11,8 @@ use tonic::{Request, Response};
 use super::call::Call;
 use super::language::Language;
 use super::{GrpcFrontend, decode, inflate};
-use crate::cluster::convert::{encode_delivery_with, signed};
 use crate::model::{BrokerError, ClientInfo, Delivery, Error, ErrorCode, Outcome, Resource, Result};
+use crate::service::wire::convert::{encode_delivery_with, signed};
 
 type Items<T> = Response<BoxStream<'static, tonic::Result<T>>>;
 

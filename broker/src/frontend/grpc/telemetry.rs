@@ -17,7 +17,6 @@ use super::call::Call;
 use super::language::Language;
 use super::namespace::Namespaced as _;
 use super::{GrpcFrontend, address, decode};
-use crate::cluster::convert::{decode_resource, encode_check, encode_duration, signed};
 use crate::frontend::context;
 use crate::model::{
     ClientCommand, Error, FilterExpression, HeartbeatRequest, InvalidRequest, Resource, Result,
@@ -25,7 +24,8 @@ use crate::model::{
 use crate::service::BrokerService;
 use crate::service::clients::TopicUse;
 use crate::service::clients::producers::{CommandSink, Registration};
-use crate::state::{DEFAULT_BACKOFF_MS, DEFAULT_MAX_ATTEMPTS, SubscriptionGroup};
+use crate::service::data::{DEFAULT_BACKOFF_MS, DEFAULT_MAX_ATTEMPTS, SubscriptionGroup};
+use crate::service::wire::convert::{decode_resource, encode_check, encode_duration, signed};
 
 /// The settings are sent again after these delays: a client that fetches several routes at startup can lose the first copy.
 const RESEND_AFTER: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
@@ -376,8 +376,11 @@ mod tests {
         }
         assert_eq!(bounds(consumer_policy(Language::Node, Some(&group))), (1, 10));
         group.retry_pauses_ms.clear();
-        group.exponential =
-            Some(crate::state::Exponential { initial_ms: 3_000, max_ms: 20_000, multiplier_percent: 300 });
+        group.exponential = Some(crate::service::data::Exponential {
+            initial_ms: 3_000,
+            max_ms: 20_000,
+            multiplier_percent: 300,
+        });
         assert_eq!(bounds(consumer_policy(Language::Other, Some(&group))), (3, 20));
         assert_eq!(list(consumer_policy(Language::Python, Some(&group)))[..4], [3, 9, 20, 20]);
     }

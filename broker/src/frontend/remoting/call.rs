@@ -2,78 +2,28 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use mq_auth::Actions;
-use mq_remoting::{Frame, Rejection, codec, request, response};
-use mq_store::Term;
+use mq_remoting::{Frame, Rejection, codec, response};
 
+use super::requests::{Fence, spec, timeout};
 use super::{Failure, Port, RemotingFrontend, Result, execute};
-use crate::group::BrokerGroup;
-use crate::model::{self, RemotingRequest, RequestContext, TermFence};
-use crate::service::{AdminService, BrokerService};
-use crate::state::Topic;
+use crate::model::{self, BrokerError, RemotingRequest, RequestContext, TermFence};
+use crate::service::data::Topic;
+use crate::service::wire::{Operation, Peer};
+use crate::service::{AdminService, BrokerService, Leader};
 
-/// Requests carry no deadline. Producers and consumers wait for 3 s.
-const CLIENT_TIMEOUT: Duration = Duration::from_millis(2_700);
-/// Admin tools wait for 20 s, and some requests wait for a consumer in turn.
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(12);
-/// Clients wait for 30 s.
-const SUSPEND_MAX: Duration = Duration::from_secs(25);
+/// A frame with a body of this size fits whatever its header is.
+const FITTING_BODY_BYTES: usize = codec::FRAME_MAX - codec::HEADER_MAX - 2 * codec::PREFIX_LEN;
 
 /// A request, with everything that its handler needs.
 #[derive(Clone)]
-pub(super) struct Call {
+pub(crate) struct Call {
     pub frontend: Arc<RemotingFrontend>,
     pub port: Arc<Port>,
     pub request: Frame,
     pub cx: RequestContext,
-}
-
-/// This node's role while it executes a request.
-#[derive(Clone, Copy)]
-pub(super) struct Leader<'a> {
-    pub group: &'a Arc<BrokerGroup>,
-    pub term: Term,
-}
-
-/// Returns how long a request may take.
-pub(super) fn timeout(request: &Frame) -> Duration {
-    match request.code {
-        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => {
-            let suspend = request.optional("suspendTimeoutMillis").ok().flatten().unwrap_or(0);
-            Duration::from_millis(suspend).min(SUSPEND_MAX) + CLIENT_TIMEOUT
-        }
-        request::SEND_MESSAGE
-        | request::SEND_MESSAGE_V2
-        | request::SEND_BATCH_MESSAGE
-        | request::QUERY_CONSUMER_OFFSET
-        | request::UPDATE_CONSUMER_OFFSET
-        | request::SEARCH_OFFSET_BY_TIMESTAMP..=request::GET_EARLIEST_MSG_STORETIME
-        | request::HEART_BEAT..=request::CHECK_CLIENT_CONFIG
-        | request::GET_ROUTEINFO_BY_TOPIC
-        | request::RECALL_MESSAGE
-        | request::QUERY_ASSIGNMENT => CLIENT_TIMEOUT,
-        _ => ADMIN_TIMEOUT,
-    }
-}
-
-/// Returns whether a late copy of a request would undo the requests that followed it.
-fn overwrites(request: &Frame) -> bool {
-    matches!(
-        request.code,
-        request::UPDATE_CONSUMER_OFFSET
-            | request::INVOKE_BROKER_TO_RESET_OFFSET
-            | request::CLONE_GROUP_OFFSET
-            | request::LOCK_BATCH_MQ
-            | request::UPDATE_AND_CREATE_TOPIC
-            | request::UPDATE_AND_CREATE_TOPIC_LIST
-            | request::DELETE_TOPIC_IN_BROKER
-            | request::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP
-            | request::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
-            | request::DELETE_SUBSCRIPTIONGROUP
-    )
 }
 
 impl Call {
@@ -117,32 +67,48 @@ impl Call {
 
     /// Executes the request on the leader, waiting through an election. It may be executed more than once.
     pub(super) async fn on_leader(&self) -> Result<Frame> {
-        let request = RemotingRequest {
-            broker_group: self.broker_group().to_owned(),
-            frame: codec::encode(&self.request).map_err(|error| Rejection::invalid(error.to_string()))?,
-            address: self.port.address.clone(),
-            store_host: self.store_host().to_string(),
-        };
-        let fenced =
-            overwrites(&self.request).then(|| RequestContext { fence: TermFence::On, ..self.cx.clone() });
-        let response = self.relay(fenced.as_ref().unwrap_or(&self.cx), &request).await?;
-        Ok(codec::decode(response)
-            .map_err(|error| Rejection::new(response::SYSTEM_ERROR, error.to_string()))?)
+        let fenced = (spec(self.request.code).fence == Fence::Term)
+            .then(|| RequestContext { fence: TermFence::On, ..self.cx.clone() });
+        Ok(self.relay(fenced.as_ref().unwrap_or(&self.cx)).await?)
     }
 
     /// Takes the request to the leader with the context `cx`. The handler's own context has no fence, because it may be
     /// used with other broker groups.
-    pub(super) async fn relay(&self, cx: &RequestContext, request: &RemotingRequest) -> model::Result<Bytes> {
-        let local = |group, term| async move {
-            let response = match Box::pin(execute(self, Leader { group: &group, term })).await {
-                Ok(response) => response,
-                Err(Failure::Rejected(rejection)) => rejection.into(),
-                Err(Failure::Broker(error)) => return Err(error),
-            };
-            let detail = |error| format!("cannot send the response: {error}");
-            Ok(codec::encode(&response)
-                .map_err(|error| model::BrokerError::Internal { detail: detail(error) })?)
-        };
-        self.service().relay(cx, request, local).await
+    pub(super) async fn relay(&self, cx: &RequestContext) -> model::Result<Frame> {
+        self.service()
+            .relay(cx, self.broker_group(), self, |call, leader| Box::pin(call.respond(leader)))
+            .await
     }
+
+    async fn respond(&self, leader: Leader<'_>) -> model::Result<Frame> {
+        match execute(self, leader).await {
+            Ok(response) if response.body.len() <= FITTING_BODY_BYTES => Ok(response),
+            Ok(response) => encode_response(&response).map(|_| response),
+            Err(Failure::Rejected(rejection)) => Ok(rejection.into()),
+            Err(Failure::Broker(error)) => Err(error),
+        }
+    }
+}
+
+/// A request and its response are encoded only if another node leads.
+impl Operation for Call {
+    type Response = Frame;
+    const NAME: &'static str = RemotingRequest::NAME;
+    const IDEMPOTENT: bool = RemotingRequest::IDEMPOTENT;
+
+    async fn send(&self, peer: Peer) -> tonic::Result<model::Result<Frame>> {
+        let frame = match codec::encode(&self.request) {
+            Ok(frame) => frame,
+            Err(error) => return Ok(Ok(Rejection::invalid(error.to_string()).into())),
+        };
+        let Port { broker_group, address, store_host } = Port::clone(&self.port);
+        let request = RemotingRequest { broker_group, frame, address, store_host: store_host.to_string() };
+        let malformed = |error: codec::CodecError| Frame::error(response::SYSTEM_ERROR, error.to_string());
+        Ok(request.send(peer).await?.map(|response| codec::decode(response).unwrap_or_else(malformed)))
+    }
+}
+
+pub(super) fn encode_response(response: &Frame) -> model::Result<Bytes> {
+    let failed = |error| BrokerError::Internal { detail: format!("cannot send the response: {error}") };
+    Ok(codec::encode(response).map_err(failed)?)
 }

@@ -16,8 +16,9 @@ use parking_lot::Mutex;
 
 use super::order::Order;
 use super::push::LinkChannel;
-use super::send::{self, Sender};
-use super::{Call, Failure, Port, RemotingFrontend, Result, call, failure, members, receive};
+use super::requests::{self, Handler, Timeout, spec};
+use super::send::Sender;
+use super::{Call, Failure, Port, RemotingFrontend, Result, failure, members, receive};
 use crate::model::{ClientInfo, Principal, RequestContext, SessionInfo};
 use crate::service::sessions::Session;
 
@@ -84,7 +85,7 @@ impl Connection {
             }
             info.last_seen_ms = self.template.service().clock.wall_ms();
         });
-        let cx = RequestContext::new(client, Some(call::timeout(&request)));
+        let cx = RequestContext::new(client, Some(requests::timeout(&request)));
         Call::new(Arc::clone(&self.template.frontend), Arc::clone(&self.template.port), request, cx)
     }
 
@@ -103,7 +104,7 @@ impl Connection {
         self.caller.lock().clone_from(&admitted.caller);
         let language = call.request.language;
         members::observe(&call, &self.session);
-        let handling: BoxFuture<'_, Result<Frame>> = if send::is_send(code) {
+        let handling: BoxFuture<'_, Result<Frame>> = if matches!(spec(code).handler, Handler::Send) {
             self.sender.start(call, &self.session).unwrap_or_else(|failure| Box::pin(async { Err(failure) }))
         } else if let Some(turn) = order.enqueue(&call.request) {
             Box::pin(async move {
@@ -139,27 +140,10 @@ impl Connection {
 
     fn record(&self, code: i32, response: Option<&Frame>, started: Instant) {
         let (metrics, outcome) = (&self.template.service().metrics, response.map(|response| response.code));
-        metrics.remoting_rpc(metric_name(code), outcome, is_poll(code), started.elapsed());
+        metrics.remoting_rpc(spec(code).metric, outcome, is_poll(code), started.elapsed());
     }
 }
 
 fn is_poll(code: i32) -> bool {
-    matches!(code, request::PULL_MESSAGE | request::LITE_PULL_MESSAGE)
-}
-
-/// Returns a label from a fixed set, since clients choose the code.
-fn metric_name(code: i32) -> &'static str {
-    match code {
-        request::SEND_MESSAGE | request::SEND_MESSAGE_V2 => "send_message",
-        request::SEND_BATCH_MESSAGE => "send_batch_message",
-        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => "pull_message",
-        request::QUERY_CONSUMER_OFFSET => "query_consumer_offset",
-        request::UPDATE_CONSUMER_OFFSET => "update_consumer_offset",
-        request::HEART_BEAT => "heart_beat",
-        request::CONSUMER_SEND_MSG_BACK => "consumer_send_msg_back",
-        request::END_TRANSACTION => "end_transaction",
-        request::GET_CONSUMER_LIST_BY_GROUP => "get_consumer_list_by_group",
-        request::LOCK_BATCH_MQ => "lock_batch_mq",
-        _ => "other",
-    }
+    spec(code).timeout == Timeout::Poll
 }

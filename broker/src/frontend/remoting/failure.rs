@@ -9,7 +9,7 @@ pub(super) type Result<T, E = Failure> = std::result::Result<T, E>;
 
 /// The reason why a request failed.
 #[derive(Debug, Clone)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The handler has chosen the response.
     Rejected(Rejection),
     /// The service failed. The request is retried or gets the response for the error's code.

@@ -2,24 +2,23 @@
 
 mod bodies;
 mod disconnect;
-mod heartbeat;
-mod locks;
+pub(super) mod heartbeat;
+pub(super) mod locks;
 
 use mq_protocol::names;
-use mq_remoting::{Frame, Rejection, request, response};
+use mq_remoting::{Frame, Rejection, response};
 use serde_json::json;
 
 use self::bodies::{AssignmentQuery, ClientCheck, RequestMode, parse, quote};
+use super::requests::{Role, spec};
 use super::{Call, Leader, Result};
-use crate::group::consume::Filter;
-use crate::group::members::contacts::MemberId;
+use crate::service::data::MemberId;
 use crate::service::members::Strategy;
 use crate::service::sessions::Session;
+use crate::service::validate;
 
-pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
-    if call.request.code == request::HEART_BEAT {
-        return heartbeat::receive(call, session).await;
-    }
+/// Handles an unregistration on the node that has the connection.
+pub(super) async fn leave(call: &Call, session: &Session) -> Result<Frame> {
     let client_id = call.request.text("clientID")?;
     let [producer, consumer] =
         ["producerGroup", "consumerGroup"].map(|name| call.request.optional_text(name));
@@ -42,29 +41,12 @@ pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     call.on_leader().await
 }
 
-pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    match call.request.code {
-        request::HEART_BEAT => heartbeat::execute(call, leader).await,
-        request::UNREGISTER_CLIENT => unregister(call, leader).await,
-        request::GET_CONSUMER_LIST_BY_GROUP => consumer_list(call, leader).await,
-        request::LOCK_BATCH_MQ => locks::lock(call, leader).await,
-        request::UNLOCK_BATCH_MQ => locks::unlock(call, leader).await,
-        request::CHECK_CLIENT_CONFIG => check_filter(call),
-        request::QUERY_ASSIGNMENT => assignment(call, leader).await,
-        _ => set_request_mode(call),
-    }
-}
-
 /// Learns from a request what its connection is used for. Only heartbeats name the client, and Java 4 and Go send none
 /// when they reconnect.
 pub(super) fn observe(call: &Call, session: &Session) {
     let request = &call.request;
-    match request.code {
-        request::PULL_MESSAGE
-        | request::LITE_PULL_MESSAGE
-        | request::QUERY_CONSUMER_OFFSET
-        | request::UPDATE_CONSUMER_OFFSET
-        | request::GET_CONSUMER_LIST_BY_GROUP => {
+    match spec(request.code).role {
+        Role::Consumer => {
             let Some(group) = request.optional_text("consumerGroup") else { return };
             session.update(|info| {
                 let is_new =
@@ -74,12 +56,12 @@ pub(super) fn observe(call: &Call, session: &Session) {
                 }
             });
         }
-        request::SEND_MESSAGE | request::SEND_MESSAGE_V2 | request::SEND_BATCH_MESSAGE => {
+        Role::Producer => {
             if let Some(topic) = request.optional_text("b").or_else(|| request.optional_text("topic")) {
                 call.service().clients.sent(&call.cx.client.id, topic);
             }
         }
-        _ => {}
+        Role::Any => {}
     }
 }
 
@@ -89,18 +71,18 @@ pub(super) async fn closed(call: &Call, session: &Session) {
     disconnect::report(call, &info.client_id, &info.consumer_groups).await;
 }
 
-async fn unregister(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(super) async fn unregister(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let Some(group) = call.request.optional_text("consumerGroup") else {
         return disconnect::execute(call, leader).await;
     };
     let member = MemberId { group: group.to_owned(), client_id: call.request.text("clientID")?.to_owned() };
-    call.service().unregister_consumer(leader.group, member, leader.term, call.cx.respond_by()).await?;
+    call.service().unregister_consumer(leader, member, call.cx.respond_by()).await?;
     Ok(Frame::ok())
 }
 
-async fn consumer_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(super) async fn consumer_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let group = call.request.text("consumerGroup")?;
-    let ids = call.service().consumer_ids(leader.group, group, call.cx.respond_by()).await?;
+    let ids = call.service().consumer_ids(leader, group, call.cx.respond_by()).await?;
     if ids.is_empty() {
         // Java 4 would give up its queues for an empty list, but keeps them after an error.
         return Ok(Frame::error(response::SYSTEM_ERROR, format!("consumer group {group:?} has no members")));
@@ -108,15 +90,15 @@ async fn consumer_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     Ok(Frame::ok().with_json(&json!({ "consumerIdList": ids })))
 }
 
-fn check_filter(call: &Call) -> Result<Frame> {
+pub(super) async fn check_filter(call: &Call, _: Leader<'_>) -> Result<Frame> {
     if let Some(subscription) = parse::<ClientCheck>(&call.request)?.subscription_data {
         let subscription = subscription.decode()?;
-        Filter::parse(&subscription.expression, subscription.sql)?;
+        validate::filter(&subscription.expression, subscription.sql)?;
     }
     Ok(Frame::ok())
 }
 
-async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(super) async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let query: AssignmentQuery = parse(&call.request)?;
     names::topic(&query.topic)?;
     let (members, strategy) = if bodies::is_broadcasting(query.message_model.as_ref())? {
@@ -133,10 +115,7 @@ async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame> {
                 return Err(Rejection::invalid(text).into());
             }
         };
-        (
-            call.service().consumer_ids(leader.group, &query.consumer_group, call.cx.respond_by()).await?,
-            strategy,
-        )
+        (call.service().consumer_ids(leader, &query.consumer_group, call.cx.respond_by()).await?, strategy)
     };
     if members.is_empty() {
         // Without a list, the client keeps its queues and asks again.
@@ -149,7 +128,7 @@ async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     Ok(Frame::ok().with_json(&json!({ "messageQueueAssignments": assignments.collect::<Vec<_>>() })))
 }
 
-fn set_request_mode(call: &Call) -> Result<Frame> {
+pub(super) async fn set_request_mode(call: &Call, _: Leader<'_>) -> Result<Frame> {
     let RequestMode { mode } = parse(&call.request)?;
     if mode == "PULL" {
         return Ok(Frame::ok());

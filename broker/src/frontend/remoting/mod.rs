@@ -1,7 +1,7 @@
 //! RocketMQ's remoting protocol.
 //!
 //! A port serves one broker group, because most requests do not name theirs. Any node accepts any request: it handles
-//! what concerns the connection in [`receive`], and the leader does the rest in [`execute`].
+//! what concerns the connection in [`receive`], and the leader does the rest in [`execute`]. [`requests`] describes each.
 
 mod admin;
 mod call;
@@ -15,6 +15,7 @@ mod pull;
 mod push;
 mod record;
 mod reply;
+mod requests;
 mod retry;
 mod send;
 mod transaction;
@@ -25,14 +26,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mq_node::listener::RemotingHandler;
 use mq_remoting::server::Budget;
-use mq_remoting::{Frame, codec, request};
+use mq_remoting::{Frame, codec};
 use parking_lot::RwLock;
 
-use self::call::{Call, Leader};
+use self::call::Call;
 use self::failure::{Failure, Result};
+use self::requests::{Handler, spec};
 use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext, TermFence};
-use crate::service::AdminService;
 use crate::service::sessions::Session;
+use crate::service::{AdminService, Leader};
 
 /// The broker group that a port serves, and how clients reach the port.
 #[derive(Debug, Clone)]
@@ -76,46 +78,35 @@ impl RemotingFrontend {
         cx: &RequestContext,
         request: RemotingRequest,
     ) -> model::Result<Bytes> {
-        let frame = codec::decode(request.frame.clone());
-        let frame = frame.map_err(|error| InvalidRequest::BadRequest(error.to_string()))?;
-        let address = request.address.clone();
-        let store_host = request.store_host.parse().unwrap_or(SocketAddr::from(([0; 4], 0)));
-        let port = Arc::new(Port { broker_group: request.broker_group.clone(), address, store_host });
+        let RemotingRequest { broker_group, frame, address, store_host } = request;
+        let frame = codec::decode(frame).map_err(|error| InvalidRequest::BadRequest(error.to_string()))?;
+        let store_host = store_host.parse().unwrap_or(SocketAddr::from(([0; 4], 0)));
+        let port = Arc::new(Port { broker_group, address, store_host });
         let unfenced = RequestContext { fence: TermFence::Off, ..cx.clone() };
-        Call::new(Arc::clone(self), port, frame, unfenced).relay(cx, &request).await
+        call::encode_response(&Call::new(Arc::clone(self), port, frame, unfenced).relay(cx).await?)
     }
 }
 
 /// Handles a request on the node that has its connection.
 async fn receive(call: &Call, session: &Session) -> Result<Frame> {
-    match call.request.code {
-        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => pull::receive(call, session).await,
-        request::HEART_BEAT | request::UNREGISTER_CLIENT => members::receive(call, session).await,
-        request::SEND_REPLY_MESSAGE | request::SEND_REPLY_MESSAGE_V2 => reply::receive(call).await,
-        request::RECALL_MESSAGE => send::recall(call).await,
-        code if names::serves(code) => names::receive(call, session).await,
-        _ => admin::receive(call).await,
+    match spec(call.request.code).handler {
+        Handler::Here(receive) | Handler::Both(receive, _) => receive(call, session).await,
+        Handler::Registry => names::receive(call).await,
+        Handler::OnReplica(run) => match call.service().replica(call.broker_group()) {
+            Some(replica) => run(call, replica).await,
+            None => call.on_leader().await,
+        },
+        Handler::OnLeader(_) | Handler::Send | Handler::Unsupported => call.on_leader().await,
     }
 }
 
 /// Handles a request on the leader of its broker group.
 async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    match call.request.code {
-        request::PULL_MESSAGE | request::LITE_PULL_MESSAGE => pull::execute(call, leader).await,
-        request::QUERY_CONSUMER_OFFSET
-        | request::UPDATE_CONSUMER_OFFSET
-        | request::SEARCH_OFFSET_BY_TIMESTAMP..=request::GET_EARLIEST_MSG_STORETIME
-        | request::INVOKE_BROKER_TO_RESET_OFFSET => offsets::execute(call, leader).await,
-        request::HEART_BEAT
-        | request::UNREGISTER_CLIENT
-        | request::GET_CONSUMER_LIST_BY_GROUP
-        | request::LOCK_BATCH_MQ
-        | request::UNLOCK_BATCH_MQ
-        | request::CHECK_CLIENT_CONFIG
-        | request::QUERY_ASSIGNMENT
-        | request::SET_MESSAGE_REQUEST_MODE => members::execute(call, leader).await,
-        request::CONSUMER_SEND_MSG_BACK => retry::send_back(call, leader).await,
-        request::END_TRANSACTION => transaction::end(call, leader).await,
-        _ => admin::execute(call, leader).await,
+    match spec(call.request.code).handler {
+        Handler::OnLeader(execute) | Handler::Both(_, execute) => execute(call, leader).await,
+        Handler::OnReplica(run) => admin::check_size(run(call, leader.replica()).await?),
+        Handler::Send | Handler::Registry | Handler::Here(_) | Handler::Unsupported => {
+            Err(admin::unsupported(call.request.code).into())
+        }
     }
 }

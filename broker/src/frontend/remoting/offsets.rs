@@ -1,46 +1,27 @@
 //! Consumer offsets, queue offsets and resets.
 
 use mq_protocol::names::RETRY_PREFIX;
-use mq_remoting::{Frame, Rejection, request, response};
+use mq_remoting::{Frame, Rejection, response};
 
 use super::pull::group_queue;
 use super::{Call, Leader, Result};
-use crate::group::consume::{QueueName, ResetTo, SearchBy};
-use crate::model::{BrokerError, resource};
-use crate::service::validate;
+use crate::model::resource;
+use crate::service::data::ResetTo;
+use crate::service::{OffsetQuery, validate};
 
-pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    match call.request.code {
-        request::QUERY_CONSUMER_OFFSET => query(call, leader).await,
-        request::UPDATE_CONSUMER_OFFSET => commit(call, leader).await,
-        request::INVOKE_BROKER_TO_RESET_OFFSET => reset(call, leader).await,
-        _ => {
-            // A deposed leader would report an end that consumers have already passed.
-            leader.group.read_barrier(call.cx.respond_by()).await?;
-            let searching =
-                tokio::time::timeout_at(call.cx.respond_by().into(), search(&call.request, leader));
-            searching.await.map_err(|_| BrokerError::ReadTimeout { operation: "offset search" })?
-        }
-    }
-}
-
-async fn query(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame> {
+pub(super) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let request = &call.request;
     let only_stored =
         request.optional_text("setZeroIfNotFound").is_some() && !request.flag("setZeroIfNotFound");
     Ok(
-        match call
-            .service()
-            .query_pull_offset(&call.cx, group, term, &group_queue(request)?, only_stored)
-            .await?
-        {
+        match call.service().query_pull_offset(&call.cx, leader, &group_queue(request)?, only_stored).await? {
             Some(offset) => Frame::ok().with("offset", offset),
             None => Frame::error(response::QUERY_NOT_FOUND, "the group has no offset in this queue yet"),
         },
     )
 }
 
-async fn commit(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame> {
+pub(super) async fn commit(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (request, source) = (&call.request, group_queue(&call.request)?);
     // `cloneGroupOffset` also copies the offset in the source group's retry topic, which no other group can consume.
     if source.topic.name.strip_prefix(RETRY_PREFIX).is_some_and(|owner| owner != source.group.name) {
@@ -51,38 +32,38 @@ async fn commit(call: &Call, Leader { group, term }: Leader<'_>) -> Result<Frame
         let offset = request.number("commitOffset")?;
         // Go never reads the response, although it does not mark the request as one-way.
         let is_awaited = !request.one_way && request.language != "GO";
-        call.service().commit_pull_offset(&call.cx, group, term, &source, offset, is_awaited).await?;
+        call.service().commit_pull_offset(&call.cx, leader, &source, offset, is_awaited).await?;
     }
     Ok(Frame::ok())
 }
 
-async fn search(request: &Frame, leader: Leader<'_>) -> Result<Frame> {
-    let consumer = &leader.group.open()?.consumer;
-    let topic = resource("", request.text("topic")?);
-    validate::topic(&topic)?;
-    let name = QueueName { namespace: "", topic: &topic.name, queue: request.number("queueId")? };
-    let offset = match request.code {
-        request::GET_MIN_OFFSET => consumer.search(name, SearchBy::First).await?,
-        request::GET_MAX_OFFSET => consumer.search(name, SearchBy::End).await?,
-        request::GET_EARLIEST_MSG_STORETIME => {
-            let time = consumer.earliest_store_time(name).await?;
-            return Ok(Frame::ok().with("timestamp", time.map_or(-1, i128::from)));
-        }
-        _ => {
-            let time = request.number::<i64>("timestamp")?.max(0).cast_unsigned();
-            if request.optional_text("boundaryType").is_some_and(|text| text.eq_ignore_ascii_case("upper")) {
-                // The last message stored at or before the time.
-                let later = consumer.search(name, SearchBy::Time(time + 1)).await?;
-                later.saturating_sub(1).max(consumer.search(name, SearchBy::First).await?)
-            } else {
-                consumer.search(name, SearchBy::Time(time)).await?
-            }
-        }
-    };
-    Ok(Frame::ok().with("offset", offset))
+pub(super) async fn min(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    search(call, leader, OffsetQuery::First).await
 }
 
-async fn reset(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(super) async fn max(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    search(call, leader, OffsetQuery::End).await
+}
+
+pub(super) async fn by_time(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let time = call.request.number::<i64>("timestamp")?.max(0).cast_unsigned();
+    let is_upper =
+        call.request.optional_text("boundaryType").is_some_and(|text| text.eq_ignore_ascii_case("upper"));
+    search(call, leader, if is_upper { OffsetQuery::Until(time) } else { OffsetQuery::Since(time) }).await
+}
+
+async fn search(call: &Call, leader: Leader<'_>, query: OffsetQuery) -> Result<Frame> {
+    let queue = (&resource("", call.request.text("topic")?), call.request.number("queueId")?);
+    Ok(Frame::ok().with("offset", call.service().find_offset(&call.cx, leader, queue, query).await?))
+}
+
+pub(super) async fn earliest_store_time(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let queue = (&resource("", call.request.text("topic")?), call.request.number("queueId")?);
+    let time = call.service().earliest_store_time(&call.cx, leader, queue).await?;
+    Ok(Frame::ok().with("timestamp", time.map_or(-1, i128::from)))
+}
+
+pub(super) async fn reset(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let request = &call.request;
     let (group, topic) = (resource("", request.text("group")?), resource("", request.text("topic")?));
     validate::names(&group, &topic)?;
@@ -99,8 +80,7 @@ async fn reset(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         },
     };
     let (service, deadline) = (call.service(), call.cx.respond_by());
-    let queues =
-        service.reset_offsets(leader.group, (&group, &topic), queue, to, leader.term, deadline).await?.queues;
+    let queues = service.reset_offsets(leader, (&group, &topic), queue, to, deadline).await?.queues;
     let offsets = queues.iter().map(|reset| (reset.queue, reset.after));
     Ok(Frame::ok().with_body(offset_table(call.broker_group(), &topic.name, offsets)))
 }

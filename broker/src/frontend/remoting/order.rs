@@ -7,9 +7,11 @@ use std::hash::BuildHasher as _;
 
 use futures::FutureExt as _;
 use futures::future::Shared;
-use mq_remoting::{Frame, request};
+use mq_remoting::Frame;
 use rustc_hash::FxBuildHasher;
 use tokio::sync::oneshot;
+
+use super::requests::{self, spec};
 
 /// The number of commits of a connection that can run concurrently.
 const LANES: usize = 64;
@@ -30,19 +32,16 @@ pub(super) struct Turn {
 impl Order {
     /// Returns `None` if the request depends on no other.
     pub(super) fn enqueue(&mut self, request: &Frame) -> Option<Turn> {
-        let lanes = match request.code {
-            request::UPDATE_CONSUMER_OFFSET => {
+        let lanes = match spec(request.code).order {
+            requests::Order::PerQueue => {
                 let topic = FxBuildHasher
                     .hash_one(["consumerGroup", "topic"].map(|name| request.optional_text(name)));
                 let lane =
                     (topic.wrapping_add(request.number("queueId").unwrap_or(0)) % LANES as u64) as usize;
                 lane..lane + 1
             }
-            request::QUERY_CONSUMER_OFFSET
-            | request::UNREGISTER_CLIENT
-            | request::LOCK_BATCH_MQ
-            | request::UNLOCK_BATCH_MQ => 0..LANES,
-            _ => return None,
+            requests::Order::Serial => 0..LANES,
+            requests::Order::Free => return None,
         };
         self.0.resize(LANES, None);
         let (running, ended) = oneshot::channel();
@@ -64,6 +63,8 @@ impl Turn {
 
 #[cfg(test)]
 mod tests {
+    use mq_remoting::request;
+
     use super::*;
 
     #[test]

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use mq_remoting::{Frame, Rejection, request, response};
 
-use super::{Call, Failure, Leader, Result, call, record};
-use crate::group::consume::MAX_BATCH;
+use super::requests::CLIENT_TIMEOUT;
+use super::{Call, Failure, Leader, Result, record};
 use crate::model::{ErrorCode, Outcome, resource};
+use crate::service::data::MAX_BATCH;
 use crate::service::remoting_pull::{GroupQueue, PullStatus, Pulled, RemotingPull};
 use crate::service::sessions::Session;
 
@@ -45,7 +46,7 @@ pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
 pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let pull = decode(call)?;
     let _permit = call.cx.forwarded_by().map(|_| call.service().poll_permit()).transpose()?;
-    let pulled = call.service().pull_on_leader(&call.cx, leader.group, leader.term, &pull).await?;
+    let pulled = call.service().pull_on_leader(&call.cx, leader, &pull).await?;
     encode(call, &pull, pulled).await
 }
 
@@ -72,7 +73,7 @@ fn decode(call: &Call) -> Result<RemotingPull> {
     let commit = request.optional::<i64>("commitOffset")?.and_then(|offset| u64::try_from(offset).ok());
     let expression = request.optional_text("subscription").unwrap_or("*");
     // The deadline is the end of the poll plus the timeout of a pull that does not wait. A repeated pull keeps it.
-    let poll_end = call.cx.deadline.checked_sub(call::timeout(&Frame::request(request::PULL_MESSAGE)));
+    let poll_end = call.cx.deadline.checked_sub(CLIENT_TIMEOUT);
     Ok(RemotingPull {
         source: group_queue(request)?,
         offset: request.number("queueOffset")?,

@@ -9,8 +9,7 @@ use mq_protocol::message::{Record, RecordBuilder};
 use mq_remoting::compression::{self, Reader};
 
 use super::{Call, Result};
-use crate::group::consume::read::reconsume_times;
-use crate::model::{BrokerError, Delivery};
+use crate::model::{BrokerError, Delivery, reconsume_times};
 
 const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
 const CLUSTER: &str = "CLUSTER";

@@ -7,8 +7,9 @@ use mq_remoting::{Frame, Rejection, codec, request, response};
 use super::send::Header;
 use super::{Call, Result};
 use crate::model::{PushCommand, PushRequest, Recipient};
+use crate::service::sessions::Session;
 
-pub(super) async fn receive(call: &Call) -> Result<Frame> {
+pub(super) async fn receive(call: &Call, _: &Session) -> Result<Frame> {
     let (header, service) = (Header::parse(&call.request)?, call.service());
     let illegal = |remark| Rejection::new(response::MESSAGE_ILLEGAL, remark);
     let requester = properties::find(header.properties.as_bytes(), name::REPLY_TO_CLIENT)

@@ -5,7 +5,7 @@ use mq_protocol::message::id::offset_message_id;
 use mq_remoting::Frame;
 
 use super::{Call, Leader, Result};
-use crate::group::send_back::SendBack;
+use crate::service::data::SendBack;
 
 pub(super) async fn send_back(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (request, physical_offset) = (&call.request, call.request.number("offset")?);
@@ -17,6 +17,6 @@ pub(super) async fn send_back(call: &Call, leader: Leader<'_>) -> Result<Frame> 
         retries_max: request.optional::<i32>("maxReconsumeTimes")?.and_then(|max| max.try_into().ok()),
         authorize: &|topic| call.authorize(topic, Actions::SUB),
     };
-    leader.group.send_back(&send_back, leader.term, call.service().commit_by(&call.cx)).await?;
+    call.service().send_back(&call.cx, leader, &send_back).await?;
     Ok(Frame::ok())
 }

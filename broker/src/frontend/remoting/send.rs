@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use mq_protocol::message::id::offset_message_id;
 use mq_protocol::message::properties::name;
 use mq_protocol::token::TransactionId;
-use mq_remoting::{Frame, Rejection, recall_handle, request};
+use mq_remoting::{Frame, Rejection, recall_handle};
 use parking_lot::Mutex;
 
 pub(super) use self::decode::Header;
@@ -23,10 +23,6 @@ use crate::service::sessions::Session;
 pub(super) struct Sender {
     lanes: Lanes,
     retries: Mutex<Retries>,
-}
-
-pub(super) fn is_send(code: i32) -> bool {
-    matches!(code, request::SEND_MESSAGE | request::SEND_MESSAGE_V2 | request::SEND_BATCH_MESSAGE)
 }
 
 impl Sender {
@@ -83,7 +79,7 @@ fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) 
     )
 }
 
-pub(super) async fn recall(call: &Call) -> Result<Frame> {
+pub(super) async fn recall(call: &Call, _: &Session) -> Result<Frame> {
     let recall_handle = recall_handle::decode(call.request.text("recallHandle")?)
         .ok_or_else(|| Rejection::invalid("the recall handle is not valid"))?;
     let request = RecallRequest { topic: resource("", call.request.text("topic")?), recall_handle };

@@ -9,9 +9,8 @@ use mq_protocol::token::TransactionId;
 use mq_remoting::{Frame, Rejection, request};
 
 use super::{Call, Leader, Result, record};
-use crate::group::transaction::{End, HalfRef};
 use crate::model::{CheckTransactionRequest, Delivery};
-use crate::state::epochs::SHORT_INDEX_BITS;
+use crate::service::data::{End, HalfRef, SHORT_INDEX_BITS};
 
 /// The bits of a table offset that hold the item number. A log entry has fewer items than that.
 const ITEM_BITS: u32 = u64::BITS - SHORT_INDEX_BITS;
@@ -44,7 +43,7 @@ pub(super) async fn end(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         producer_group: request.text("producerGroup")?,
         authorize: &|topic| call.authorize(topic, Actions::PUB),
     };
-    leader.group.end_remoting_transaction(half, end, leader.term, call.service().commit_by(&call.cx)).await?;
+    call.service().end_remoting_transaction(&call.cx, leader, half, end).await?;
     Ok(Frame::ok())
 }
 

@@ -9,7 +9,7 @@ use mq_protocol::message::{MessageItem, MessagePointer, Record, properties};
 use mq_store::commit_log::ReadHint;
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
-use crate::model::{BrokerError, Delivery};
+use crate::model::{BrokerError, Delivery, reconsume_times};
 use crate::state::epochs::Epochs;
 use crate::state::{RecordReader, Shared, StateView, Topic};
 
@@ -69,12 +69,6 @@ impl StoredMessage {
         all.extend_from_slice(&self.overlay);
         Ok(Cow::Owned(all))
     }
-}
-
-/// Returns the retry count that a remoting consumer stored in its copy of a message, unless a redrive has replaced it.
-pub(crate) fn reconsume_times(record: &Record<'_>, overlay: &[u8]) -> i32 {
-    let replaced = properties::find(overlay, properties::name::RECONSUME_TIME);
-    replaced.and_then(|count| count.parse().ok()).unwrap_or(record.reconsume_times)
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -9,13 +9,12 @@ use mq_protocol::message::properties::{PropertiesBuilder, name};
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_protocol::message::send_key::{SendIdentity, send_key};
 use mq_protocol::message::trailer::{NativeSend, Origin, Release, Trailer};
-use mq_protocol::names::{Field, Invalid, Problem, resource_key};
+use mq_protocol::names::resource_key;
 use mq_protocol::{FormatError, command};
 use mq_store::item::{EncodedItem, ItemBuilder};
 
 use super::{KeyScope, Produce};
-use crate::group::internal;
-use crate::model::{Error, Message, RemotingSend, property};
+use crate::model::{Error, Message, RemotingSend, format_error, property};
 
 /// The born host of a request without a client address.
 const UNKNOWN_HOST: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -113,18 +112,5 @@ fn record<'a>(topic: &'a str, message: &'a Message, arrival: &Arrival) -> Record
         body: &message.body,
         topic,
         properties: &message.properties,
-    }
-}
-
-/// Converts the error for properties that pass validation but do not fit into a record.
-pub(crate) fn format_error(error: FormatError) -> Error {
-    match error {
-        FormatError::TooLong { value, limit, .. } => {
-            Invalid::new(Field::Properties, "", Problem::TooLong { value, limit }).into()
-        }
-        FormatError::Separator { key } => {
-            Invalid::new(Field::PropertyKey, &key, Problem::Character { found: '\u{1}', position: 0 }).into()
-        }
-        other => internal(other.to_string()).into(),
     }
 }

@@ -18,7 +18,7 @@ use mq_protocol::placement::queue_of_message_group;
 use mq_store::Term;
 use tokio::sync::SemaphorePermit;
 
-pub(crate) use self::encode::{encode_record, format_error};
+pub(crate) use self::encode::encode_record;
 use crate::group::events::Event;
 use crate::group::{BrokerGroup, decode_result, internal};
 use crate::model::{BrokerError, Error, Message, ProducerSequence, property};

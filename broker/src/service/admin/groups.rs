@@ -18,7 +18,7 @@ use crate::group::consume::{FilterConflict, ResetTo, breaks_fifo_order};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{RequestContext, Result, resource};
 use crate::service::consumer_group::{self, info};
-use crate::service::{BrokerService, validate};
+use crate::service::{BrokerService, Leader, validate};
 use crate::state::{StateView, SubscriptionGroup};
 
 impl AdminService {
@@ -35,7 +35,7 @@ impl AdminService {
     }
 
     /// Like [`Self::put_subscription_group`], on the leader.
-    pub(crate) async fn upsert_consumer_group(
+    pub(super) async fn upsert_consumer_group(
         &self,
         group: &BrokerGroup,
         mut request: PutSubscriptionGroupRequest,
@@ -173,6 +173,6 @@ async fn reset_offset(
         None => return Err(BadRequest("a store time or an offset to reset to is required".into()).into()),
     };
     let names = (&name, &resource(&request.namespace, &request.topic));
-    let response = service.reset_offsets(group, names, request.queue, to, term, deadline).await?;
+    let response = service.reset_offsets(Leader { group, term }, names, request.queue, to, deadline).await?;
     Ok(ResetOffsetResponse { result: Some(ok(true)), ..response })
 }

@@ -18,7 +18,7 @@ use super::{AdminService, ok};
 use crate::group::BrokerGroup;
 use crate::group::consume::read::{StoredMessage, locate, read_one};
 use crate::model::{BrokerError, Delivery, InvalidRequest, RequestContext, Result};
-use crate::service::BrokerService;
+use crate::service::{BrokerService, Leader};
 use crate::state::{Shared, Topic};
 
 const DEFAULT_PAGE_SIZE: usize = 32;
@@ -54,7 +54,7 @@ impl AdminService {
     /// On the leader, finds messages by key or message id, newest first. Reduces `request.max` to its limit.
     pub(crate) async fn search_messages(
         &self,
-        group: &BrokerGroup,
+        Leader { group, .. }: Leader<'_>,
         mut request: FindMessagesRequest,
         deadline: Instant,
     ) -> Result<Vec<Hit>> {
@@ -63,16 +63,22 @@ impl AdminService {
         Ok(search(group, &request, deadline).await?.hits)
     }
 
+    /// Returns the public offset up to which the key index covers the log.
+    pub(crate) fn indexed_offset(&self, leader: Leader<'_>) -> Result<u64> {
+        let view = &leader.group.open()?.view;
+        Ok(view.epochs().public_offset(view.shared().index.applied()))
+    }
+
     /// On the leader, returns the message at an untrusted public offset. The offset of a delayed or transactional
     /// message, which its send returned, resolves once a pointer has put the message in its queue.
     pub(crate) async fn message_at(
         &self,
-        group: &BrokerGroup,
+        leader @ Leader { group, .. }: Leader<'_>,
         offset: u64,
         deadline: Instant,
     ) -> Result<Option<Hit>> {
         let request = FindMessagesRequest { by: Some(By::LogOffset(offset)), ..Default::default() };
-        if let Some(hit) = self.search_messages(group, request, deadline).await?.pop() {
+        if let Some(hit) = self.search_messages(leader, request, deadline).await?.pop() {
             return Ok(Some(hit));
         }
         let shared = group.open()?.view.shared();

@@ -3,10 +3,14 @@
 //! The leader executes changes, and any other node forwards them once. Reads pass a read barrier on the leader unless
 //! they ask for the local member's view.
 
+mod acl;
 mod backlog;
+mod catalog;
 mod clients;
+pub(crate) mod cluster_progress;
 mod cluster_wide;
 mod copies;
+mod gather;
 mod groups;
 mod lookup;
 mod maintenance;
@@ -26,10 +30,12 @@ use mq_protocol::cluster::{AdminResult, ItemResult, item_result};
 use mq_runtime::random::Random;
 use mq_store::Term;
 
+pub(crate) use self::catalog::Consumers;
 pub(crate) use self::copies::TopicSettings;
-pub(crate) use self::progress::{QueueProgress, Selection, TopicProgress};
+pub(crate) use self::gather::{Gathered, GroupRequest};
+pub(crate) use self::progress::{ProgressScope, QueueProgress, TopicProgress};
 pub(crate) use self::raft_groups::MemberReport;
-pub(crate) use self::storage::Storage;
+pub(crate) use self::storage::{Storage, Usage};
 use super::routing::Target;
 use super::{BrokerService, traced};
 use crate::cluster::forward::Operation;
@@ -94,7 +100,7 @@ impl AdminService {
     }
 
     /// Returns a local broker group. The name may be empty if there is only one.
-    pub(crate) fn group(&self, name: &str) -> Result<Arc<BrokerGroup>> {
+    pub(super) fn group(&self, name: &str) -> Result<Arc<BrokerGroup>> {
         let groups = &self.broker.cluster.groups;
         let found = if name.is_empty() { groups.only() } else { groups.named(name) };
         match found {

@@ -5,22 +5,40 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use mq_store::{QueueId, QueueOffset, StoreError, Term, Unit};
+use mq_protocol::topic_type::takes_fifo;
+use mq_store::{QueueId, QueueOffset, StoreError, Unit};
 
 use super::AdminService;
-use crate::group::BrokerGroup;
+use super::catalog::named_topic;
 use crate::group::consume::{ResetTo, Subscription, start_offset};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{BrokerError, Result, resource};
 use crate::service::clients::Client;
 use crate::service::subscriptions::Coverage;
-use crate::service::validate;
+use crate::service::{Leader, validate};
 use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{Shared, StateView, SubscriptionGroup, Topic};
 
 /// Maximum number of queues in one report. Each may cost a disk read.
 const QUEUES_MAX: u64 = 30_000;
 const CONCURRENT_RESETS: usize = 64;
+
+/// What a report covers.
+pub(crate) enum ProgressScope<'a> {
+    /// A topic, which must exist.
+    Topic {
+        topic: &'a str,
+        consumer_group: Option<&'a str>,
+    },
+    /// Those of `topics` that exist, or without a list, the topics that the consumer group consumes.
+    ConsumerGroup {
+        name: &'a str,
+        topics: Option<BTreeSet<&'a str>>,
+    },
+    All {
+        only_fifo: bool,
+    },
+}
 
 /// A consumer group and a topic to report on.
 pub(crate) struct Selection {
@@ -49,6 +67,33 @@ pub(crate) struct QueueProgress {
 }
 
 impl AdminService {
+    /// Returns the progress once the state includes every acknowledged change.
+    pub(crate) async fn current_progress(
+        &self,
+        leader: Leader<'_>,
+        scope: ProgressScope<'_>,
+        deadline: Instant,
+    ) -> Result<Vec<TopicProgress>> {
+        let view = leader.current(deadline).await?;
+        let selections = match scope {
+            ProgressScope::Topic { topic, consumer_group } => {
+                let consumer = consumer_group.and_then(|name| view.group("", name));
+                vec![Selection { consumer, topic: named_topic(view, topic)? }]
+            }
+            ProgressScope::ConsumerGroup { name, topics: Some(topics) } => {
+                let topics = topics.into_iter().filter_map(|topic| view.topic("", topic));
+                topics.map(|topic| Selection { consumer: view.group("", name), topic }).collect()
+            }
+            ProgressScope::ConsumerGroup { name, topics: None } => self.consumed_by(view, name, true),
+            ProgressScope::All { only_fifo } => {
+                let mut all = self.select(view, self.consumed_topics(view), true);
+                all.retain(|selection| !only_fifo || takes_fifo(selection.topic.message_type));
+                all
+            }
+        };
+        self.progress(view, selections).await
+    }
+
     /// Returns the topics that each consumer group, or one of its clustering members, subscribes to.
     pub(crate) fn consumed_topics(&self, view: &StateView) -> BTreeMap<u32, BTreeSet<u32>> {
         let subscriptions = view.shared().deliveries.lock().subscriptions();
@@ -71,7 +116,13 @@ impl AdminService {
     }
 
     /// Returns the consumer groups that subscribe to a topic, or have a consumer of it.
-    pub(crate) fn consumer_groups_of(&self, view: &StateView, topic: &str) -> BTreeSet<String> {
+    pub(crate) async fn consumer_groups_of(
+        &self,
+        leader: Leader<'_>,
+        topic: &str,
+        deadline: Instant,
+    ) -> Result<BTreeSet<String>> {
+        let view = leader.current(deadline).await?;
         let known = view.topic("", topic);
         let subscribes = |group: &SubscriptionGroup| {
             known.as_ref().and_then(|topic| view.subscription(group, topic)).is_some_and(|state| !state.ended)
@@ -86,12 +137,30 @@ impl AdminService {
                 names.insert(client.group.clone());
             }
         });
-        names
+        Ok(names)
+    }
+
+    /// Returns the topics that a consumer group consumes, or has consumed without ending its subscription.
+    pub(crate) async fn topics_of(
+        &self,
+        leader: Leader<'_>,
+        consumer_group: &str,
+        deadline: Instant,
+    ) -> Result<Vec<String>> {
+        let selections = self.consumed_by(leader.current(deadline).await?, consumer_group, false);
+        Ok(selections.iter().map(|selection| selection.topic.name.clone()).collect())
+    }
+
+    /// Like [`Self::select`], for one consumer group.
+    fn consumed_by(&self, view: &StateView, name: &str, current: bool) -> Vec<Selection> {
+        let Some(consumer) = view.group("", name) else { return Vec::new() };
+        let topics = self.consumed_topics(view).remove(&consumer.id).unwrap_or_default();
+        self.select(view, [(consumer.id, topics)], current)
     }
 
     /// Resolves the ids of consumer groups and their topics. With `current`, omits the topics that a group's remoting
     /// consumers have stopped subscribing to, whose lag would grow forever.
-    pub(crate) fn select(
+    fn select(
         &self,
         view: &StateView,
         consumed: impl IntoIterator<Item = (u32, BTreeSet<u32>)>,
@@ -130,11 +199,7 @@ impl AdminService {
     }
 
     /// Returns the progress of each selection in the local state.
-    pub(crate) async fn progress(
-        &self,
-        view: &StateView,
-        selections: Vec<Selection>,
-    ) -> Result<Vec<TopicProgress>> {
+    async fn progress(&self, view: &StateView, selections: Vec<Selection>) -> Result<Vec<TopicProgress>> {
         let queues: u64 = selections.iter().map(|selection| u64::from(selection.topic.queues)).sum();
         if queues > QUEUES_MAX {
             let text = format!("the report covers {queues} queues, the limit is {QUEUES_MAX}; name a topic");
@@ -149,14 +214,19 @@ impl AdminService {
         reading.await.map_err(BrokerError::from)?
     }
 
-    /// Returns the store time of each message, or `None` where the queue has none at that offset.
+    /// Returns the store time of the message that `offset` selects in each queue, or `None` where there is none.
     pub(crate) async fn store_times(
         &self,
-        view: &StateView,
-        messages: Vec<(QueueId, Option<u64>)>,
+        leader: Leader<'_>,
+        topics: &[TopicProgress],
+        offset: fn(&QueueProgress) -> Option<u64>,
         deadline: Instant,
     ) -> Result<Vec<Option<u64>>> {
-        let shared = view.shared();
+        let (shared, mut messages) = (leader.group.open()?.view.shared(), Vec::new());
+        for TopicProgress { selection: Selection { topic, .. }, queues } in topics {
+            let id = |queue| QueueId::new(topic.id, topic.incarnation, queue);
+            messages.extend((0..).map(id).zip(queues.iter().map(offset)));
+        }
         let read = move |(queue, offset): (QueueId, Option<u64>)| {
             if Instant::now() > deadline {
                 return Err(BrokerError::ReadTimeout { operation: "reading store times" });
@@ -170,20 +240,26 @@ impl AdminService {
         Ok(reading.await.map_err(BrokerError::from)??)
     }
 
-    /// On the leader, gives the consumer group `to` the offsets of the selections. Its other offsets stay.
+    /// Gives the consumer group `to` the offsets of `from` in one topic or all. Its other offsets stay. With `offline`, this
+    /// includes the topics that the remoting consumers of `from` have stopped subscribing to.
     pub(crate) async fn copy_offsets(
         &self,
-        group: &BrokerGroup,
-        from: Vec<Selection>,
-        to: &str,
-        term: Term,
+        leader @ Leader { group, term }: Leader<'_>,
+        (from, to): (&str, &str),
+        only_topic: Option<&str>,
+        offline: bool,
         deadline: Instant,
     ) -> Result<()> {
+        let view = leader.current(deadline).await?;
+        // Other broker groups may have the source although this one does not.
+        if self.broker.consumer_group(&resource("", from)).await?.is_none() {
+            return Err(BrokerError::UnknownGroup { group: from.to_owned() }.into());
+        }
+        let mut from = self.consumed_by(view, from, !offline);
+        from.retain(|selection| only_topic.is_none_or(|name| selection.topic.name == name));
         let (open, name) = (group.open()?, resource("", to));
         validate::group(&name)?;
-        for TopicProgress { selection: Selection { topic, .. }, queues } in
-            self.progress(&open.view, from).await?
-        {
+        for TopicProgress { selection: Selection { topic, .. }, queues } in self.progress(view, from).await? {
             // Another group's retry topic cannot be consumed.
             if validate::subscription(&name, &resource("", &topic.name)).is_err() {
                 continue;

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use mq_protocol::cluster::{GetStatusRequest, GetStatusResponse, GroupStatus, MemberStatus};
+use mq_raft::RaftGroup;
 
 use super::AdminService;
-use crate::cluster::member_status;
+use crate::cluster::{admin, member_status};
 use crate::model::RequestContext;
 
 /// Short, because a member that hangs delays the report of all others.
@@ -29,6 +30,21 @@ impl MemberReport {
 }
 
 impl AdminService {
+    /// Returns a local member or witness, for the backup and membership RPCs that `mq-raft` serves.
+    pub(crate) fn raft_group(&self, name: &str) -> Option<RaftGroup> {
+        self.witnesses.named(name).or_else(|| Some(self.group(name).ok()?.raft.clone()))
+    }
+
+    /// Fetches the status of another member, for a client that cannot reach it. The error is that of the RPC.
+    pub(crate) async fn relay_status(
+        &self,
+        node: &str,
+        request: &GetStatusRequest,
+    ) -> Result<GetStatusResponse, Box<dyn std::error::Error + Send + Sync>> {
+        let cluster = &self.broker.cluster;
+        Ok(admin::member_status(&cluster.groups, &cluster.forwarder, node, request).await?)
+    }
+
     /// Reports on each member of a broker group, or without one, on each name server.
     pub(crate) async fn member_reports(&self, cx: &RequestContext, group: Option<&str>) -> Vec<MemberReport> {
         let known = self.known_members(group);

@@ -17,7 +17,7 @@ use crate::config::changes::Changes;
 use crate::group::retention::stored_settings;
 use crate::group::{BrokerGroup, encode_command};
 use crate::model::{BrokerError, Error, ErrorCode, RequestContext, Result};
-use crate::service::traced;
+use crate::service::{Replica, traced};
 
 /// How long a follower waits to apply a committed change before it responds, so that it reports the new value.
 const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -56,8 +56,13 @@ impl AdminService {
         traced(cx, "get_config", async { Ok(GetConfigResponse { node: config.node, toml }) }).await
     }
 
+    /// Returns the settings in effect for this node's member of a broker group.
+    pub(crate) fn replica_config(&self, replica: Replica<'_>) -> Config {
+        self.effective_config(&stored_settings(replica.0))
+    }
+
     /// Returns this node's settings with the current log level, overridden by those that a broker group stores.
-    pub(crate) fn effective_config(&self, stored: &BTreeMap<String, String>) -> Config {
+    fn effective_config(&self, stored: &BTreeMap<String, String>) -> Config {
         let mut config = self.broker.config.clone();
         config.logging.level = telemetry::changed_level().unwrap_or(config.logging.level);
         config.retention = config.retention.with_stored(stored).unwrap_or(config.retention);

@@ -1,5 +1,6 @@
 //! Describes what a member stores.
 
+use std::ops::Range;
 use std::path::Path;
 use std::time::Instant;
 
@@ -9,6 +10,7 @@ use super::AdminService;
 use super::progress::unit_at;
 use crate::group::BrokerGroup;
 use crate::model::{BrokerError, Result};
+use crate::service::Replica;
 use crate::state::Shared;
 
 /// The size of the data directory's file system, and the age of a broker group's data on it.
@@ -19,7 +21,28 @@ pub(crate) struct Storage {
     pub oldest_ms: Option<u64>,
 }
 
+/// The storage of one member, and what its log holds.
+pub(crate) struct Usage {
+    pub storage: Storage,
+    pub disk_used_percent: u64,
+    /// Physical offsets.
+    pub log: Range<u64>,
+    pub unflushed_bytes: u64,
+    pub delayed_messages: u64,
+}
+
 impl AdminService {
+    pub(crate) async fn usage(&self, Replica(group): Replica<'_>, deadline: Instant) -> Result<Usage> {
+        let (storage, status) = (self.storage(group, deadline).await?, group.raft.status());
+        Ok(Usage {
+            storage,
+            disk_used_percent: group.disk.used_percent(),
+            log: status.log_start.0..status.log_end.0,
+            unflushed_bytes: status.unflushed_bytes,
+            delayed_messages: group.open()?.view.pending_counts()[0],
+        })
+    }
+
     /// Measures this node's storage for `group`.
     pub(crate) async fn storage(&self, group: &BrokerGroup, deadline: Instant) -> Result<Storage> {
         let (shared, data) = (group.open()?.view.shared(), self.broker.config.data.clone());

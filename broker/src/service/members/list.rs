@@ -14,7 +14,7 @@ use mq_protocol::names;
 use crate::group::BrokerGroup;
 use crate::group::members::contacts::MemberId;
 use crate::model::{ClientInfo, ListMembersRequest, MemberList, RequestContext, Result};
-use crate::service::BrokerService;
+use crate::service::{BrokerService, Leader};
 use crate::state::Member;
 
 /// How long to wait for another broker group. The client waits for 3 s.
@@ -24,7 +24,7 @@ impl BrokerService {
     /// Returns the sorted ids of a group's members in `broker` and in every other broker group that responds.
     pub(crate) async fn consumer_ids(
         &self,
-        broker: &BrokerGroup,
+        Leader { group: broker, .. }: Leader<'_>,
         group: &str,
         deadline: Instant,
     ) -> Result<Vec<String>> {

@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use mq_protocol::cluster::consumer_registration::{Start, Style};
 use mq_protocol::cluster::{ResetOffsetResponse, SubscriptionState};
-use mq_store::Term;
 
+use crate::group::OpenState;
 use crate::group::consume::{Mode, ResetTo};
-use crate::group::{BrokerGroup, OpenState};
 use crate::model::{
     BrokerError, Error, ErrorCode, OffsetsReset, PushCommand, PushRequest, Recipient, RequestContext,
     Resource, Result,
@@ -17,7 +16,7 @@ use crate::service::remoting_pull::GroupQueue;
 use crate::service::routing::lookup;
 use crate::service::settle::subscription;
 use crate::service::subscriptions::{self, Coverage};
-use crate::service::{BrokerService, consumer_group, validate};
+use crate::service::{BrokerService, Leader, consumer_group, validate};
 use crate::state::keys::SubscriptionKey;
 use crate::state::{SubscriptionGroup, Topic};
 
@@ -31,8 +30,7 @@ impl BrokerService {
     pub(crate) async fn query_pull_offset(
         &self,
         cx: &RequestContext,
-        broker: &BrokerGroup,
-        term: Term,
+        Leader { group: broker, term }: Leader<'_>,
         source: &GroupQueue,
         only_stored: bool,
     ) -> Result<Option<u64>> {
@@ -57,8 +55,7 @@ impl BrokerService {
     pub(crate) async fn commit_pull_offset(
         &self,
         cx: &RequestContext,
-        broker: &BrokerGroup,
-        term: Term,
+        Leader { group: broker, term }: Leader<'_>,
         source: &GroupQueue,
         offset: u64,
         is_awaited: bool,
@@ -98,11 +95,10 @@ impl BrokerService {
     /// Moves a group's offsets in one queue or all queues of a topic, and tells its remoting consumers.
     pub(crate) async fn reset_offsets(
         &self,
-        broker: &BrokerGroup,
+        Leader { group: broker, term }: Leader<'_>,
         (group, topic): (&Resource, &Resource),
         queue: Option<u32>,
         to: ResetTo,
-        term: Term,
         deadline: Instant,
     ) -> Result<ResetOffsetResponse> {
         // Otherwise a consumer group that has not been used here yet would later start at the oldest message.

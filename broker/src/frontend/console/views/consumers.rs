@@ -12,13 +12,13 @@ use super::clients;
 use crate::frontend::console::chart::{self, SERIES_MAX, Series};
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::params::{bad_request, group_url};
-use crate::frontend::console::progress::{Name, Progress, Queue, Totals};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
     card, count, duration, empty, filter_form, group_link, label, open_by_name, or_none, paginate,
     passes_filter, table, tiles, topic_link, warnings,
 };
 use crate::model::{ErrorCode, Result, resource};
+use crate::service::cluster_progress::{Name, Progress, Queue, Totals};
 
 const TITLE: &str = "Consumer groups";
 
@@ -39,8 +39,7 @@ pub(super) fn lag_chart(session: &Session) -> Markup {
 
 pub(super) async fn list(session: &Session) -> Result<Page> {
     let params = &session.params;
-    let Progress { groups, gaps } = match Progress::of(session, &GetConsumerProgressRequest::default()).await
-    {
+    let Progress { groups, gaps } = match session.progress(&GetConsumerProgressRequest::default()).await {
         Err(error) if error.code == ErrorCode::Forbidden => {
             let form = open_by_name(params, "/consumer", ("group", "Consumer group"));
             return Ok(Page::fixed(TITLE, form).with_error(&error));
@@ -112,7 +111,7 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         ..GetConsumerProgressRequest::default()
     };
     let (progress, consumers) = tokio::join!(
-        Progress::of(session, &request),
+        session.progress(&request),
         clients::section(session, "Consumers", &group.namespace, Of::SubscriptionGroup(group.name.clone())),
     );
     let Progress { mut groups, gaps } = progress?;

@@ -12,7 +12,7 @@ use crate::frontend::console::params::{bad_request, topic_url};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{card, field, label, text_field};
 use crate::model::{Resource, Result};
-use crate::state::MAX_QUEUES;
+use crate::service::data::MAX_QUEUES;
 
 const TYPES: [&str; 6] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "MIXED"];
 

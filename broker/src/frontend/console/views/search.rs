@@ -13,11 +13,12 @@ use mq_protocol::message::properties::name;
 
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::params::{bad_request, topic_url};
-use crate::frontend::console::session::{Gathered, Session};
+use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
     card, count, empty, field, or_none, table, text_field, time, warnings,
 };
 use crate::model::{Resource, Result};
+use crate::service::Gathered;
 
 const RESULTS_MAX: u32 = 32;
 const SUGGESTIONS_MAX: usize = 500;

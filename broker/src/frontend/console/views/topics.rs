@@ -13,13 +13,13 @@ use mq_protocol::topic_type;
 use super::{clients, consumers, send};
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::params::topic_url;
-use crate::frontend::console::progress::Progress;
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
     badge, card, count, empty, filter_form, label, open_by_name, paginate, passes_filter, table, tiles, time,
     topic_link, warnings,
 };
 use crate::model::{ErrorCode, Resource, Result, is_derived, resource};
+use crate::service::cluster_progress::Progress;
 
 fn stored(copy: &TopicInfo) -> u64 {
     copy.queue_info.iter().map(|queue| queue.max_offset.saturating_sub(queue.min_offset)).sum()
@@ -94,7 +94,7 @@ pub(super) async fn consumers_of(session: &Session, topic: &Resource) -> Option<
     if !session.permits(&request) {
         return None;
     }
-    Some(Progress::of(session, &request).await)
+    Some(session.progress(&request).await)
 }
 
 pub(super) async fn show(session: &Session) -> Result<Page> {

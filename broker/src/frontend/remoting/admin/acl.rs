@@ -11,9 +11,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Call, Result, shorten};
-use crate::cluster;
 use crate::frontend::remoting::failure::Failure;
 use crate::model::{Error, ErrorCode};
+use crate::service::sessions::Session;
 
 /// Absent and blank fields are unset.
 #[derive(Deserialize)]
@@ -53,12 +53,16 @@ impl From<InvalidAcl> for Failure {
 }
 
 /// Handles a request with one of the `AUTH_` codes.
-pub(super) async fn receive(call: &Call) -> Result<Frame> {
+pub(crate) async fn receive(call: &Call, _: &Session) -> Result<Frame> {
     // The name servers trust this node, so it must not relay requests that it has not checked.
     if !call.service().guard.is_enabled() {
         let text = "this broker has auth.mode = \"off\"; manage users with RaftMQ's mqadmin";
         return Err(Rejection::new(response::NO_PERMISSION, text).into());
     }
+    super::check_size(respond(call).await?)
+}
+
+async fn respond(call: &Call) -> Result<Frame> {
     let request = &call.request;
     let filter = |name| request.optional_text(name).unwrap_or_default().trim();
     match request.code {
@@ -102,13 +106,12 @@ pub(super) async fn receive(call: &Call) -> Result<Frame> {
 
 async fn change(call: &Call, user: &str, changes: Vec<Change>) -> Result<Frame> {
     let changes = changes.into_iter().map(|change| AclChange { user: user.to_owned(), change: Some(change) });
-    let (servers, id) = (&call.service().cluster.name_servers, call.admin().random.uuid());
-    cluster::acl::change(servers, changes.collect(), id, call.cx.respond_by()).await.map_err(failure)?;
+    call.admin().change_acl(&call.cx, changes.collect()).await.map_err(failure)?;
     Ok(Frame::ok())
 }
 
 async fn list(call: &Call, name: &str) -> Result<Vec<User>, Error> {
-    cluster::acl::list(&call.service().cluster.name_servers, name, call.cx.respond_by()).await
+    call.admin().list_users(&call.cx, name).await
 }
 
 /// RocketMQ reports a missing or duplicate user as `NO_PERMISSION`.

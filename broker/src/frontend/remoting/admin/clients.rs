@@ -1,7 +1,6 @@
 //! Lists connected clients, and relays requests to remoting consumers.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _};
 use mq_protocol::cluster::consumer_registration::{Start, Style};
@@ -11,54 +10,36 @@ use mq_remoting::{Frame, Rejection, codec, request, response, version};
 use serde_json::{Value, json};
 
 use super::queue_map::QueueMap;
-use super::{Call, Leader, Result, current, group_name, messages, shorten};
+use super::{Call, Leader, Result, group_name, messages, shorten};
 use crate::model::{ClientType, PushCommand, PushRequest, Recipient, SessionInfo};
-use crate::service::clients::{Client, ClientSelector};
-use crate::state::Member;
+use crate::service::Consumers;
+use crate::service::clients::Client;
 
 /// How many consumers are asked for their offsets at a time.
 const CONCURRENT_REQUESTS: usize = 64;
 
-/// The online consumers of a group.
-struct Consumers {
-    remoting: Vec<Arc<Member>>,
-    /// With their client ids.
-    grpc: Vec<(String, Client)>,
-}
-
-impl Consumers {
-    async fn of(call: &Call, leader: Leader<'_>, group: &str) -> Result<Self> {
-        let view = current(call, leader).await?;
-        let mut remoting = view.group("", group).map(|group| view.members(&group)).unwrap_or_default();
-        remoting.sort_by_key(|member| member.index);
-        let (mut grpc, _) = call.service().clients.connected(ClientSelector::Group(group), "", usize::MAX);
-        grpc.retain(|(_, client)| client.protocol == "gRPC");
-        Ok(Self { remoting, grpc })
-    }
-
-    /// Returns the subscription to each topic. Of several, the latest registration counts.
-    fn subscriptions(&self) -> BTreeMap<&str, Value> {
-        let grpc = self.grpc.iter().flat_map(|(_, client)| &client.topics);
-        let grpc = grpc.map(|used| (&used.topic, &used.expression, used.sql, 0));
-        let remoting = self.remoting.iter().flat_map(|member| {
-            let subscriptions = member.registration.subscriptions.iter();
-            subscriptions.map(|one| (&one.topic, &one.expression, one.sql, one.version))
-        });
-        let latest: BTreeMap<_, _> = grpc.chain(remoting).map(|entry| (entry.0.as_str(), entry)).collect();
-        let describe = |(topic, expression, sql, version): (&String, &String, bool, i64)| {
-            let tags = expression.split("||").map(str::trim);
-            let tags: Vec<_> = tags.filter(|tag| !sql && !matches!(*tag, "" | "*")).collect();
-            json!({
-                "topic": topic,
-                "subString": expression,
-                "expressionType": if sql { "SQL92" } else { "TAG" },
-                "tagsSet": tags,
-                "codeSet": tags.iter().map(|tag| java_hash(tag)).collect::<Vec<_>>(),
-                "subVersion": version,
-            })
-        };
-        latest.into_iter().map(|(topic, entry)| (topic, describe(entry))).collect()
-    }
+/// Returns the subscription to each topic. Of several, the latest registration counts.
+fn subscriptions(consumers: &Consumers) -> BTreeMap<&str, Value> {
+    let grpc = consumers.grpc.iter().flat_map(|(_, client)| &client.topics);
+    let grpc = grpc.map(|used| (&used.topic, &used.expression, used.sql, 0));
+    let remoting = consumers.remoting.iter().flat_map(|member| {
+        let subscriptions = member.registration.subscriptions.iter();
+        subscriptions.map(|one| (&one.topic, &one.expression, one.sql, one.version))
+    });
+    let latest: BTreeMap<_, _> = grpc.chain(remoting).map(|entry| (entry.0.as_str(), entry)).collect();
+    let describe = |(topic, expression, sql, version): (&String, &String, bool, i64)| {
+        let tags = expression.split("||").map(str::trim);
+        let tags: Vec<_> = tags.filter(|tag| !sql && !matches!(*tag, "" | "*")).collect();
+        json!({
+            "topic": topic,
+            "subString": expression,
+            "expressionType": if sql { "SQL92" } else { "TAG" },
+            "tagsSet": tags,
+            "codeSet": tags.iter().map(|tag| java_hash(tag)).collect::<Vec<_>>(),
+            "subVersion": version,
+        })
+    };
+    latest.into_iter().map(|(topic, entry)| (topic, describe(entry))).collect()
 }
 
 fn not_online(code: i32, group: &str) -> Rejection {
@@ -89,18 +70,16 @@ async fn sessions(call: &Call, keep: impl Fn(&SessionInfo) -> bool) -> BTreeMap<
     sessions.map(|session| (session.client_id.clone(), session)).collect()
 }
 
-pub(super) async fn consumers(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn consumers(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let group = group_name(call, "consumerGroup")?;
-    let consumers = Consumers::of(call, leader, group).await?;
+    let consumers = call.admin().current_consumers(leader, group, call.cx.respond_by()).await?;
     let (push, broadcasting, start) = match (consumers.remoting.last(), consumers.grpc.first()) {
         (Some(member), _) => {
             let registration = &member.registration;
             (registration.style() != Style::Pull, registration.broadcasting, registration.start())
         }
         (None, Some((_, client))) => {
-            let from_latest =
-                leader.group.subscription_group("", group).is_some_and(|group| group.from_latest);
-            let start = if from_latest { Start::LastOffset } else { Start::FirstOffset };
+            let start = if consumers.from_latest { Start::LastOffset } else { Start::FirstOffset };
             (client.client_type == ClientType::PushConsumer as i32, false, start)
         }
         (None, None) => return Err(not_online(response::CONSUMER_NOT_ONLINE, group).into()),
@@ -114,7 +93,7 @@ pub(super) async fn consumers(call: &Call, leader: Leader<'_>) -> Result<Frame> 
     let grpc = consumers.grpc.iter().map(|(id, client)| grpc_connection(id, client));
     Ok(Frame::ok().with_json(&json!({
         "connectionSet": remoting.chain(grpc).collect::<Vec<_>>(),
-        "subscriptionTable": consumers.subscriptions(),
+        "subscriptionTable": subscriptions(&consumers),
         "consumeType": if push { "CONSUME_PASSIVELY" } else { "CONSUME_ACTIVELY" },
         "messageModel": if broadcasting { "BROADCASTING" } else { "CLUSTERING" },
         "consumeFromWhere": match start {
@@ -125,15 +104,16 @@ pub(super) async fn consumers(call: &Call, leader: Leader<'_>) -> Result<Frame> 
     })))
 }
 
-pub(super) async fn subscription(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn subscription(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (group, topic) =
         (group_name(call, "group")?, call.request.optional_text("topic").unwrap_or_default());
-    let found = Consumers::of(call, leader, group).await?.subscriptions().remove(topic);
+    let found = subscriptions(&call.admin().current_consumers(leader, group, call.cx.respond_by()).await?)
+        .remove(topic);
     Ok(Frame::ok().with_json(&json!({ "group": group, "topic": topic, "subscriptionData": found })))
 }
 
 /// Lists the remoting producers of a group. gRPC producers have no group.
-pub(super) async fn producers(call: &Call) -> Result<Frame> {
+pub(crate) async fn producers(call: &Call, _: Leader<'_>) -> Result<Frame> {
     let group = call.request.text("producerGroup")?;
     let sessions = sessions(call, |session| session.producer_groups.iter().any(|name| name == group)).await;
     if sessions.is_empty() {
@@ -145,7 +125,7 @@ pub(super) async fn producers(call: &Call) -> Result<Frame> {
     Ok(Frame::ok().with_json(&json!({ "connectionSet": connections.collect::<Vec<_>>() })))
 }
 
-pub(super) async fn all_producers(call: &Call) -> Result<Frame> {
+pub(crate) async fn all_producers(call: &Call, _: Leader<'_>) -> Result<Frame> {
     let sessions = sessions(call, |session| !session.producer_groups.is_empty()).await;
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for session in sessions.values() {
@@ -178,7 +158,7 @@ async fn ask(call: &Call, client_id: &str, request: &Frame) -> Result<Frame, Rej
     Ok(Frame::error(response.code, response.remark).with_body(response.body))
 }
 
-pub(super) async fn running_info(call: &Call) -> Result<Frame> {
+pub(crate) async fn running_info(call: &Call, _: Leader<'_>) -> Result<Frame> {
     let client_id = call.request.text("clientId")?;
     let request = Frame::request(request::GET_CONSUMER_RUNNING_INFO)
         .with("consumerGroup", group_name(call, "consumerGroup")?)
@@ -188,7 +168,7 @@ pub(super) async fn running_info(call: &Call) -> Result<Frame> {
 }
 
 /// Hands a stored message to one consumer's listener, without changing any offset.
-pub(super) async fn consume_directly(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn consume_directly(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (client_id, id) = (call.request.text("clientId")?, call.request.text("msgId")?);
     let invalid = || Rejection::invalid(format!("msgId {:?} is not an offset message id", shorten(id)));
     let offset = offset_of_message_id(id).ok_or_else(invalid)?;
@@ -202,9 +182,9 @@ pub(super) async fn consume_directly(call: &Call, leader: Leader<'_>) -> Result<
 }
 
 /// Collects the offsets that the consumers hold in memory. Those that do not respond are omitted, as in RocketMQ.
-pub(super) async fn offsets(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn offsets(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (group, only) = (group_name(call, "group")?, call.request.optional_text("clientAddr"));
-    let members = Consumers::of(call, leader, group).await?.remoting;
+    let members = call.admin().current_consumers(leader, group, call.cx.respond_by()).await?.remoting;
     if members.is_empty() {
         return Err(not_online(response::SYSTEM_ERROR, group).into());
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_protocol::cluster::{DeleteSubscriptionGroupRequest, ExponentialPolicy, PutSubscriptionGroupRequest};
 use mq_protocol::names;
 use mq_remoting::{Frame, Rejection};
@@ -11,11 +10,10 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::{
-    Call, LIST_CONCURRENCY, Leader, Result, check_list_length, current, data_version, deleted, group_name,
-    require, require_default_attribute,
+    Call, Leader, Result, check_list_length, data_version, deleted, group_name, require,
+    require_default_attribute,
 };
-use crate::model::{BrokerError, resource};
-use crate::state::{DEFAULT_BACKOFF_MS, Exponential, MAX_BACKOFF_STEPS, SubscriptionGroup};
+use crate::service::data::{DEFAULT_BACKOFF_MS, Exponential, MAX_BACKOFF_STEPS, SubscriptionGroup};
 
 const DEFAULT_ATTRIBUTES: [(&str, &str); 1] = [("priority.factor", "100")];
 
@@ -121,11 +119,11 @@ fn backoff(policy: RetryPolicy) -> Result<(Vec<u64>, Option<ExponentialPolicy>),
     }
 }
 
-pub(super) async fn put(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn put(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     put_all(call, leader, vec![call.request.json()?]).await
 }
 
-pub(super) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Body {
@@ -137,37 +135,30 @@ pub(super) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 async fn put_all(call: &Call, leader: Leader<'_>, list: Vec<GroupConfig>) -> Result<Frame> {
     check_list_length(list.len())?;
     let requests = list.into_iter().map(GroupConfig::into_request).collect::<Result<Vec<_>, _>>()?;
-    let deadline = call.cx.respond_by();
-    let put = |request| call.admin().upsert_consumer_group(leader.group, request, leader.term, deadline);
-    stream::iter(requests).map(put).buffer_unordered(LIST_CONCURRENCY).try_collect::<Vec<_>>().await?;
+    call.admin().set_consumer_groups(leader, requests, call.cx.respond_by()).await?;
     Ok(Frame::ok())
 }
 
 /// Deletes a consumer group. Its offsets cannot outlive it, whatever `cleanOffset` says.
-pub(super) async fn delete(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let (group, name) = (leader.group.name.clone(), group_name(call, "groupName")?.to_owned());
+pub(crate) async fn delete(call: &Call, _: Leader<'_>) -> Result<Frame> {
+    let (group, name) = (call.broker_group().to_owned(), group_name(call, "groupName")?.to_owned());
     let request = DeleteSubscriptionGroupRequest { group, namespace: String::new(), name };
     deleted(call.admin().delete_subscription_group(&call.cx, &request).await)
 }
 
-/// Returns a consumer group's settings. A broker group without a copy would take them from another one on first use.
-pub(super) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let name = group_name(call, "group")?;
-    let group = match current(call, leader).await?.group("", name) {
-        Some(group) => Some(group),
-        None => call.service().consumer_group(&resource("", name)).await?,
-    };
-    let group = group.ok_or_else(|| BrokerError::UnknownGroup { group: name.to_owned() })?;
+    let group = call.admin().current_consumer_group(leader, name, call.cx.respond_by()).await?;
     Ok(Frame::ok().with_json(&describe(&group)))
 }
 
 /// Returns all consumer groups. Without `totalGroupNum` in the response, a client that asked for a page knows that it has all.
-pub(super) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let view = current(call, leader).await?;
-    let (version, groups) = (data_version(view.applied().index.0), view.groups());
+pub(crate) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let (index, groups) = call.admin().current_consumer_groups(leader, call.cx.respond_by()).await?;
     let groups = groups.iter().filter(|group| group.namespace.is_empty());
     let table: BTreeMap<_, _> = groups.map(|group| (&group.name, describe(group))).collect();
-    let body = json!({ "subscriptionGroupTable": table, "forbiddenTable": {}, "dataVersion": version });
+    let body =
+        json!({ "subscriptionGroupTable": table, "forbiddenTable": {}, "dataVersion": data_version(index) });
     Ok(Frame::ok().with_json(&body))
 }
 

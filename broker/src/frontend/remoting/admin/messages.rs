@@ -8,7 +8,7 @@ use mq_remoting::{Frame, Rejection, response};
 use super::super::record;
 use super::{BODY_BYTES_MAX, Call, Leader, Result, require, shorten};
 
-pub(super) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let request = &call.request;
     let key = request.text("key")?.to_owned();
     let by_id = request.flag("_UNIQUE_KEY_QUERY") || request.optional_text("indexType") == Some("U");
@@ -30,7 +30,7 @@ pub(super) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         ..FindMessagesRequest::default()
     };
     let mut body = Vec::new();
-    for hit in call.admin().search_messages(leader.group, query, call.cx.respond_by()).await? {
+    for hit in call.admin().search_messages(leader, query, call.cx.respond_by()).await? {
         let before = body.len();
         record::encode_readable(&hit.delivery(), &hit.topic.name, call, &mut body).await?;
         if before > 0 && body.len() > BODY_BYTES_MAX {
@@ -44,15 +44,13 @@ pub(super) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         );
     }
     // A search waits until the index covers everything that is stored.
-    let view = &leader.group.open()?.view;
-    let indexed =
-        (call.service().clock.wall_ms(), view.epochs().public_offset(view.shared().index.applied()));
+    let indexed = (call.service().clock.wall_ms(), call.admin().indexed_offset(leader)?);
     let response =
         Frame::ok().with("indexLastUpdateTimestamp", indexed.0).with("indexLastUpdatePhyoffset", indexed.1);
     Ok(response.with_body(body))
 }
 
-pub(super) async fn view(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn view(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     Ok(Frame::ok().with_body(record_at(call, leader, call.request.number("offset")?).await?))
 }
 
@@ -60,7 +58,7 @@ pub(super) async fn view(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 pub(super) async fn record_at(call: &Call, leader: Leader<'_>, offset: i64) -> Result<Vec<u8>> {
     // Clients also decode an offset from ids that contain none, so any value is an ordinary miss.
     let hit = match u64::try_from(offset) {
-        Ok(offset) => call.admin().message_at(leader.group, offset, call.cx.respond_by()).await?,
+        Ok(offset) => call.admin().message_at(leader, offset, call.cx.respond_by()).await?,
         Err(_) => None,
     };
     let missing =

@@ -3,18 +3,17 @@
 //! A setting that the broker cannot honour is rejected, unless it has RocketMQ's default value or has no effect in
 //! RocketMQ either. Topics and consumer groups with a namespace have no name in this protocol and are not listed.
 
-mod acl;
-mod clients;
-mod groups;
-mod messages;
-mod progress;
+pub(super) mod acl;
+pub(super) mod clients;
+pub(super) mod groups;
+pub(super) mod messages;
+pub(super) mod progress;
 mod queue_map;
-mod settings;
-mod statistics;
-mod topics;
+pub(super) mod settings;
+pub(super) mod statistics;
+pub(super) mod topics;
 
 use std::fmt::Display;
-use std::sync::Arc;
 
 use mq_protocol::cluster::DeleteExpiredCommitLogRequest;
 use mq_remoting::request as code;
@@ -22,88 +21,27 @@ use mq_remoting::{Frame, Rejection, response};
 use serde_json::{Value, json};
 
 use super::{Call, Leader, Result};
-use crate::model::{self, BrokerError, ErrorCode, resource};
+use crate::model::{self, ErrorCode, resource};
 use crate::service::validate;
-use crate::state::{StateView, Topic};
 
 /// Maximum size of a response body. Clients close the connection on a frame of 16 MiB.
 const BODY_BYTES_MAX: usize = (16 << 20) - (64 << 10);
 /// Maximum number of topics or consumer groups that one request creates.
 const LIST_MAX: usize = 1_000;
-/// How many of them are created at a time.
-const LIST_CONCURRENCY: usize = 64;
 
-/// Handles a request that no other module serves, on the node that has the connection.
-pub(super) async fn receive(call: &Call) -> Result<Frame> {
-    match call.request.code {
-        // These describe a node, so a member responds itself, even without a quorum.
-        code::GET_BROKER_CONFIG | code::GET_BROKER_RUNTIME_INFO => {
-            match call.service().cluster.groups.serving_named(call.broker_group()) {
-                Some(group) if call.request.code == code::GET_BROKER_CONFIG => {
-                    settings::describe(call, group)
-                }
-                Some(group) => statistics::runtime(call, group).await,
-                None => call.on_leader().await,
-            }
-        }
-        code::UPDATE_BROKER_CONFIG
-            if call.service().cluster.groups.serving_named(call.broker_group()).is_some() =>
-        {
-            settings::update(call).await
-        }
-        code::AUTH_CREATE_USER..=code::AUTH_LIST_ACL => check_size(acl::receive(call).await?),
-        _ => call.on_leader().await,
-    }
+pub(super) async fn delete_expired_log(call: &Call, _: Leader<'_>) -> Result<Frame> {
+    let request =
+        DeleteExpiredCommitLogRequest { group: call.broker_group().to_owned(), past_members: false };
+    call.admin().delete_expired_commit_log(&call.cx, &request).await?;
+    Ok(Frame::ok())
 }
 
-/// Executes such a request on the leader.
-pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let response = match call.request.code {
-        code::UPDATE_AND_CREATE_TOPIC => topics::put(call, leader).await,
-        code::UPDATE_AND_CREATE_TOPIC_LIST => topics::put_list(call, leader).await,
-        code::DELETE_TOPIC_IN_BROKER => topics::delete(call, leader).await,
-        code::GET_TOPIC_CONFIG => topics::get(call, leader).await,
-        code::GET_ALL_TOPIC_CONFIG => topics::list(call, leader).await,
-        code::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::list_system(call, leader).await,
-        code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP => groups::put(call, leader).await,
-        code::UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST => groups::put_list(call, leader).await,
-        code::DELETE_SUBSCRIPTIONGROUP => groups::delete(call, leader).await,
-        code::GET_SUBSCRIPTIONGROUP_CONFIG => groups::get(call, leader).await,
-        code::GET_ALL_SUBSCRIPTIONGROUP_CONFIG => groups::list(call, leader).await,
-        code::GET_TOPIC_STATS_INFO => progress::of_topic(call, leader).await,
-        code::GET_CONSUME_STATS => progress::of_group(call, leader).await,
-        code::GET_BROKER_CONSUME_STATS => progress::of_all_groups(call, leader).await,
-        code::QUERY_CONSUME_TIME_SPAN => progress::time_spans(call, leader).await,
-        code::QUERY_TOPIC_CONSUME_BY_WHO => progress::groups_of_topic(call, leader).await,
-        code::QUERY_TOPICS_BY_CONSUMER => progress::topics_of_group(call, leader).await,
-        code::CLONE_GROUP_OFFSET => progress::clone_offsets(call, leader).await,
-        code::GET_CONSUMER_CONNECTION_LIST => clients::consumers(call, leader).await,
-        code::QUERY_SUBSCRIPTION_BY_CONSUMER => clients::subscription(call, leader).await,
-        code::GET_PRODUCER_CONNECTION_LIST => clients::producers(call).await,
-        code::GET_ALL_PRODUCER_INFO => clients::all_producers(call).await,
-        code::GET_CONSUMER_RUNNING_INFO => clients::running_info(call).await,
-        code::INVOKE_BROKER_TO_GET_CONSUMER_STATUS => clients::offsets(call, leader).await,
-        code::CONSUME_MESSAGE_DIRECTLY => clients::consume_directly(call, leader).await,
-        code::QUERY_MESSAGE => messages::query(call, leader).await,
-        code::VIEW_MESSAGE_BY_ID => messages::view(call, leader).await,
-        code::GET_BROKER_CONFIG => settings::describe(call, leader.group),
-        code::UPDATE_BROKER_CONFIG => settings::update(call).await,
-        code::GET_BROKER_RUNTIME_INFO => statistics::runtime(call, leader.group).await,
-        code::VIEW_BROKER_STATS_DATA => statistics::rates(call),
-        code::DELETE_EXPIRED_COMMITLOG => {
-            let request =
-                DeleteExpiredCommitLogRequest { group: leader.group.name.clone(), past_members: false };
-            call.admin().delete_expired_commit_log(&call.cx, &request).await?;
-            Ok(Frame::ok())
-        }
-        // Nothing is left to clean: ConsumeQueues are trimmed with the log and deleted with their topic.
-        code::CLEAN_EXPIRED_CONSUMEQUEUE | code::CLEAN_UNUSED_TOPIC => Ok(Frame::ok()),
-        other => Err(unsupported(other).into()),
-    }?;
-    check_size(response)
+/// Does nothing: ConsumeQueues are trimmed with the log and deleted with their topic.
+pub(super) async fn clean(_: &Call, _: Leader<'_>) -> Result<Frame> {
+    Ok(Frame::ok())
 }
 
-fn check_size(response: Frame) -> Result<Frame> {
+pub(super) fn check_size(response: Frame) -> Result<Frame> {
     let bytes = response.body.len();
     if bytes > BODY_BYTES_MAX {
         let text =
@@ -113,7 +51,7 @@ fn check_size(response: Frame) -> Result<Frame> {
     Ok(response)
 }
 
-fn unsupported(request: i32) -> Rejection {
+pub(super) fn unsupported(request: i32) -> Rejection {
     let advice = match request {
         code::GET_ALL_CONSUMER_OFFSET | code::QUERY_CORRECTION_OFFSET => "; use consumerProgress",
         code::QUERY_CONSUME_QUEUE => "; use queryMsgByOffset or printMsgByQueue",
@@ -130,19 +68,6 @@ fn unsupported(request: i32) -> Rejection {
         response::REQUEST_CODE_NOT_SUPPORTED,
         format!("request code {request} is not supported{advice}"),
     )
-}
-
-/// Returns the leader's state once it includes every acknowledged change.
-async fn current<'a>(call: &Call, leader: Leader<'a>) -> Result<&'a StateView> {
-    leader.group.read_barrier(call.cx.respond_by()).await?;
-    Ok(&leader.group.open()?.view)
-}
-
-/// Returns the topic in the field `topic`.
-fn named_topic(call: &Call, view: &StateView) -> Result<Arc<Topic>> {
-    let name = call.request.text("topic")?;
-    let unknown = || BrokerError::UnknownTopic { topic: shorten(name).to_owned() };
-    Ok(view.topic("", name).ok_or_else(unknown)?)
 }
 
 /// Returns the valid consumer group name in a field.

@@ -9,16 +9,15 @@ use mq_remoting::{Frame, Rejection};
 use serde_json::{Value, json};
 
 use super::{Call, Result, data_version};
-use crate::group::BrokerGroup;
-use crate::group::retention::stored_settings;
+use crate::service::Replica;
 
-pub(super) fn describe(call: &Call, group: &BrokerGroup) -> Result<Frame> {
-    let (config, leads) = (&call.admin().effective_config(&stored_settings(group)), group.leads());
+pub(crate) async fn describe(call: &Call, replica: Replica<'_>) -> Result<Frame> {
+    let (config, leads) = (&call.admin().replica_config(replica), replica.leads());
     let hours: Vec<_> = config.retention.delete_when.iter().map(|hour| format!("{hour:02}")).collect();
     let settings = json!({
         "brokerClusterName": config.cluster,
-        "brokerName": group.name,
-        "brokerId": if leads { 0 } else { group.raft.node_id() },
+        "brokerName": call.broker_group(),
+        "brokerId": if leads { 0 } else { replica.node_id() },
         "brokerRole": if leads { "SYNC_MASTER" } else { "SLAVE" },
         "flushDiskType": "SYNC_FLUSH",
         "storePathRootDir": config.data.to_string_lossy(),
@@ -33,7 +32,7 @@ pub(super) fn describe(call: &Call, group: &BrokerGroup) -> Result<Frame> {
         "slaveReadEnable": true,
         "msgTraceTopicName": "RMQ_SYS_TRACE_TOPIC",
         "traceOn": true,
-        "traceTopicEnable": group.topic("", "RMQ_SYS_TRACE_TOPIC").is_some(),
+        "traceTopicEnable": replica.has_topic("RMQ_SYS_TRACE_TOPIC"),
         // In RocketMQ, whether the broker's own connections use TLS.
         "useTLS": false,
         "raftmq": serde_json::to_value(config).unwrap_or_default(),
@@ -44,7 +43,7 @@ pub(super) fn describe(call: &Call, group: &BrokerGroup) -> Result<Frame> {
     Ok(Frame::ok().with("version", data_version(0)).with_body(lines.collect::<String>()))
 }
 
-pub(super) async fn update(call: &Call) -> Result<Frame> {
+pub(crate) async fn update(call: &Call, _: Replica<'_>) -> Result<Frame> {
     let settings = mq_node::settings::from_properties(&call.request.body).map_err(Rejection::invalid)?;
     let request = UpdateSettingsRequest { settings, group: call.broker_group().to_owned() };
     call.admin().update_settings(&call.cx, &request).await?;

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 use mq_remoting::{Frame, Rejection, response};
 use serde_json::json;
 
-use super::{Call, Result, shorten};
-use crate::group::BrokerGroup;
-use crate::service::Storage;
+use super::{Call, Leader, Result, shorten};
 use crate::service::metrics::{Flow, History};
+use crate::service::{Replica, Storage, Usage};
 
 /// The tools fail without these keys, which describe RocketMQ's thread pools and buffers, or are not measured.
 const ALWAYS_ZERO: [&str; 26] = [
@@ -54,7 +53,7 @@ pub(super) fn minute_rate(call: &Call, flow: &Flow) -> f64 {
 }
 
 /// Returns one flow's sums and rates for the last minute, hour and day.
-pub(super) fn rates(call: &Call) -> Result<Frame> {
+pub(crate) async fn rates(call: &Call, _: Leader<'_>) -> Result<Frame> {
     let (name, key) = (call.request.text("statsName")?, call.request.text("statsKey")?);
     let (flow, unit) = name.rsplit_once('_').unwrap_or_default();
     let flow = match (flow, key.split_once('@')) {
@@ -83,20 +82,20 @@ pub(super) fn rates(call: &Call) -> Result<Frame> {
 }
 
 /// Returns the table of `brokerStatus`.
-pub(super) async fn runtime(call: &Call, group: &BrokerGroup) -> Result<Frame> {
-    let Storage { disk_bytes, free_bytes, oldest_ms } =
-        call.admin().storage(group, call.cx.respond_by()).await?;
-    let (clock, status) = (&call.service().clock, group.raft.status());
+pub(crate) async fn runtime(call: &Call, replica: Replica<'_>) -> Result<Frame> {
+    let Usage { storage, disk_used_percent, log, unflushed_bytes, delayed_messages } =
+        call.admin().usage(replica, call.cx.respond_by()).await?;
+    let (Storage { disk_bytes, free_bytes, oldest_ms }, clock) = (storage, &call.service().clock);
     let (now, uptime) = (clock.wall_ms(), clock.monotonic_ms());
     let (seconds, minutes, hours) = (uptime / 1_000 % 60, uptime / 60_000 % 60, uptime / 3_600_000);
-    let disk_ratio = (group.disk.used_percent() as f64 / 100.0).to_string();
+    let disk_ratio = (disk_used_percent as f64 / 100.0).to_string();
     let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     let mut table = BTreeMap::from(ALWAYS_ZERO.map(|key| (key, "0".to_owned())));
     table.extend(traffic(call));
     table.extend([
         ("brokerVersion", Frame::ok().version.to_string()),
         ("brokerVersionDesc", concat!("RaftMQ_", env!("CARGO_PKG_VERSION")).to_owned()),
-        ("brokerActive", group.leads().to_string()),
+        ("brokerActive", replica.leads().to_string()),
         ("bootTimestamp", now.saturating_sub(uptime).to_string()),
         (
             "runtime",
@@ -104,16 +103,16 @@ pub(super) async fn runtime(call: &Call, group: &BrokerGroup) -> Result<Frame> {
         ),
         // The tools show the time since then, which is 0 for an empty log.
         ("earliestMessageTimeStamp", oldest_ms.unwrap_or(now).to_string()),
-        ("commitLogMinOffset", status.log_start.0.to_string()),
-        ("commitLogMaxOffset", status.log_end.0.to_string()),
+        ("commitLogMinOffset", log.start.to_string()),
+        ("commitLogMaxOffset", log.end.to_string()),
         ("commitLogDiskRatio", disk_ratio.clone()),
         ("consumeQueueDiskRatio", disk_ratio),
         (
             "commitLogDirCapacity",
             format!("Total : {:.1} GiB, Free : {:.1} GiB.", gib(disk_bytes), gib(free_bytes)),
         ),
-        ("remainHowManyDataToFlush", format!("{} B", status.unflushed_bytes)),
-        ("timerCongestNum", group.open()?.view.pending_counts()[0].to_string()),
+        ("remainHowManyDataToFlush", format!("{unflushed_bytes} B")),
+        ("timerCongestNum", delayed_messages.to_string()),
     ]);
     Ok(Frame::ok().with_json(&json!({ "table": table })))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_protocol::cluster::DeleteTopicRequest;
 use mq_protocol::topic_type;
 use mq_remoting::{Frame, Rejection};
@@ -10,12 +9,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Call, LIST_CONCURRENCY, Leader, Result, check_list_length, current, data_version, deleted, named_topic,
-    require, require_default_attribute, shorten,
+    Call, Leader, Result, check_list_length, data_version, deleted, require, require_default_attribute,
+    shorten,
 };
 use crate::model::{self, MessageType, resource};
+use crate::service::data::Topic;
 use crate::service::{TopicSettings, validate};
-use crate::state::Topic;
 
 const MESSAGE_TYPE: &str = "message.type";
 const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
@@ -84,13 +83,13 @@ fn parse_type(name: &str) -> Result<u32, Rejection> {
     })
 }
 
-pub(super) async fn put(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn put(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let settings = TopicConfig::from_header(&call.request)?.into_settings()?;
-    call.admin().set_topic(leader.group, &settings, leader.term, call.cx.respond_by()).await?;
+    call.admin().set_topics(leader, vec![settings], call.cx.respond_by()).await?;
     Ok(Frame::ok())
 }
 
-pub(super) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Body {
@@ -99,39 +98,35 @@ pub(super) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let list = call.request.json::<Body>()?.topic_config_list;
     check_list_length(list.len())?;
     let list = list.into_iter().map(TopicConfig::into_settings).collect::<Result<Vec<_>, _>>()?;
-    for settings in &list {
-        settings.check(leader.group)?;
-    }
-    let deadline = call.cx.respond_by();
-    let put = |settings| async move {
-        call.admin().set_topic(leader.group, &settings, leader.term, deadline).await
-    };
-    stream::iter(list).map(put).buffer_unordered(LIST_CONCURRENCY).try_collect::<()>().await?;
+    call.admin().set_topics(leader, list, call.cx.respond_by()).await?;
     Ok(Frame::ok())
 }
 
-pub(super) async fn delete(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn delete(call: &Call, _: Leader<'_>) -> Result<Frame> {
     let name = call.request.text("topic")?;
     validate::topic(&resource("", name)).map_err(model::Error::from)?;
-    let (group, name) = (leader.group.name.clone(), name.to_owned());
+    let (group, name) = (call.broker_group().to_owned(), name.to_owned());
     let request = DeleteTopicRequest { group, namespace: String::new(), name };
     deleted(call.admin().delete_topic(&call.cx, &request).await)
 }
 
-pub(super) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    Ok(Frame::ok().with_json(&describe(&*named_topic(call, current(call, leader).await?)?)))
+pub(crate) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let topic = call.admin().current_topic(leader, call.request.text("topic")?, call.cx.respond_by()).await?;
+    Ok(Frame::ok().with_json(&describe(&topic)))
 }
 
 /// Returns all topics. Without `totalTopicNum` in the response, a client that asked for a page knows that it has all.
-pub(super) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let (index, topics) = current(call, leader).await?.topics_with_index();
+pub(crate) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let (index, topics) = call.admin().current_topics(leader, call.cx.respond_by()).await?;
     let topics = topics.iter().filter(|topic| topic.namespace.is_empty());
     let table: BTreeMap<_, _> = topics.map(|topic| (&topic.name, describe(topic))).collect();
     Ok(Frame::ok().with_json(&json!({ "topicConfigTable": table, "dataVersion": data_version(index) })))
 }
 
-pub(super) async fn list_system(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let names = Vec::from_iter(current(call, leader).await?.topic("", TRACE_TOPIC).map(|_| TRACE_TOPIC));
+pub(crate) async fn list_system(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let (_, topics) = call.admin().current_topics(leader, call.cx.respond_by()).await?;
+    let has_traces = topics.iter().any(|topic| topic.namespace.is_empty() && topic.name == TRACE_TOPIC);
+    let names = Vec::from_iter(has_traces.then_some(TRACE_TOPIC));
     Ok(Frame::ok().with_json(&json!({ "topicList": names })))
 }
 

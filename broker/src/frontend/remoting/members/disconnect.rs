@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use mq_remoting::{Frame, request};
 use mq_runtime::tasks::OnError;
+use mq_store::Term;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::frontend::remoting::{Call, Leader, Result};
-use crate::group::members::contacts::{MemberId, RECONNECT_MS, SILENCE_MS};
+use crate::service::data::{RECONNECT_MS, SILENCE_MS};
 
 /// The consumer groups, separated by commas.
 const GROUPS: &str = "disconnectedGroups";
@@ -66,16 +67,12 @@ async fn send(call: &Call, request: Frame) -> Option<u64> {
     term
 }
 
-pub(super) async fn execute(call: &Call, Leader { group: broker, term }: Leader<'_>) -> Result<Frame> {
+pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (client_id, groups) = (call.request.text("clientID")?, call.request.text(GROUPS)?);
-    if call.request.optional::<u64>(TERM)? == Some(term.0) {
-        // A leader without a quorum cannot have removed the member.
-        broker.read_barrier(call.cx.respond_by()).await?;
-    } else {
-        for group in groups.split(',') {
-            let member = MemberId { group: group.to_owned(), client_id: client_id.to_owned() };
-            call.service().consumer_disconnected(broker, member)?;
-        }
-    }
+    let (groups, reported_in) = (Vec::from_iter(groups.split(',')), call.request.optional(TERM)?.map(Term));
+    let term = call
+        .service()
+        .consumer_disconnected(leader, client_id, &groups, reported_in, call.cx.respond_by())
+        .await?;
     Ok(Frame::ok().with(TERM, term.0))
 }

@@ -13,9 +13,9 @@ use mq_remoting::{Frame, Rejection};
 use super::bodies::{Consumer, Heartbeat, parse, quote};
 use super::disconnect;
 use crate::frontend::remoting::{Call, Failure, Leader, Result};
-use crate::group::members::contacts::MemberId;
 use crate::model::{ClientType, Outcome, Resource};
 use crate::service::clients::{Client, TopicUse};
+use crate::service::data::MemberId;
 use crate::service::sessions::Session;
 
 /// The producer that every Java client has for its own use.
@@ -55,7 +55,7 @@ fn response() -> Frame {
     Frame::ok().with("IS_SUPPORT_HEART_BEAT_V2", false).with("IS_SUB_CHANGE", true)
 }
 
-pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
+pub(crate) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     let Heartbeat { client_id, producer_data_set, consumer_data_set, without_sub } = decode(&call.request)?;
     if without_sub == Some(true) {
         return Ok(response());
@@ -117,7 +117,7 @@ fn registration(call: &Call, consumer: &Consumer) -> Result<ConsumerRegistration
 }
 
 /// Succeeds if any group does, because Java uses SQL filters only with brokers that have accepted a heartbeat.
-pub(super) async fn execute(call: &Call, Leader { group: broker, term }: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let Heartbeat { client_id, consumer_data_set, .. } = decode(&call.request)?;
     let (consumers, client_id) = (consumer_data_set.unwrap_or_default(), &client_id);
     let count = consumers.len();
@@ -125,7 +125,7 @@ pub(super) async fn execute(call: &Call, Leader { group: broker, term }: Leader<
         let member = MemberId { group: consumer.group().to_owned(), client_id: client_id.clone() };
         let result: Result<()> = async {
             let (registration, deadline) = (registration(call, &consumer)?, call.cx.respond_by());
-            Ok(call.service().register_consumer(broker, &member, &registration, term, deadline).await?)
+            Ok(call.service().register_consumer(leader, &member, &registration, deadline).await?)
         }
         .await;
         result.err().map(|failure| (member.group, failure))
@@ -134,7 +134,7 @@ pub(super) async fn execute(call: &Call, Leader { group: broker, term }: Leader<
     let failures: Vec<_> = results.into_iter().flatten().collect();
     let needs_retry = |failure: &Failure| match failure {
         Failure::Broker(error) => {
-            error.outcome == Outcome::Unknown || (failure.is_transient() && !broker.leads())
+            error.outcome == Outcome::Unknown || (failure.is_transient() && !leader.replica().leads())
         }
         Failure::Rejected(_) => false,
     };
@@ -149,7 +149,7 @@ pub(super) async fn execute(call: &Call, Leader { group: broker, term }: Leader<
     let remark = format!("{} of {count} consumer groups failed; {}: {error}", failures.len(), quote(group));
     if let Some(suppressed) = FAILURES.admit_counting(client_id) {
         tracing::warn!(
-            group = broker.name,
+            group = call.broker_group(),
             client_id,
             error = remark,
             suppressed,

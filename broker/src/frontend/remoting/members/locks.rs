@@ -5,8 +5,7 @@ use serde_json::json;
 
 use super::bodies::{Locks, Queue, parse};
 use crate::frontend::remoting::{Call, Leader, Result};
-use crate::group::members::LockRequest;
-use crate::group::members::contacts::MemberId;
+use crate::service::data::{LockRequest, MemberId};
 
 /// Returns the request for the queues that can belong to this broker group, and those queues as the client sent them.
 fn decode(call: &Call) -> Result<(LockRequest, Vec<Queue>)> {
@@ -19,16 +18,16 @@ fn decode(call: &Call) -> Result<(LockRequest, Vec<Queue>)> {
     Ok((LockRequest { member: MemberId { group, client_id }, queues, sequence }, sent))
 }
 
-pub(super) async fn lock(call: &Call, Leader { group: broker, term }: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn lock(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (request, sent) = decode(call)?;
-    let granted = call.service().lock_queues(broker, &request, term, call.cx.respond_by()).await?;
+    let granted = call.service().lock_queues(leader, &request, call.cx.respond_by()).await?;
     let held: Vec<_> =
         sent.into_iter().zip(granted).filter_map(|(queue, granted)| granted.then_some(queue)).collect();
     Ok(Frame::ok().with_json(&json!({ "lockOKMQSet": held })))
 }
 
-pub(super) async fn unlock(call: &Call, Leader { group: broker, term }: Leader<'_>) -> Result<Frame> {
+pub(crate) async fn unlock(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (request, _) = decode(call)?;
-    call.service().unlock_queues(broker, &request, term, call.cx.respond_by()).await?;
+    call.service().unlock_queues(leader, &request, call.cx.respond_by()).await?;
     Ok(Frame::ok())
 }

@@ -8,15 +8,14 @@ use mq_protocol::cluster::{
     GetConsumerProgressRequest, GetConsumerProgressResponse, ListTopicsRequest, QueueLag,
 };
 
-use super::session::{GroupRpc, Session, gather};
+use super::{AdminService, GroupRequest};
 use crate::model::{RequestContext, Resource, Result, resource};
-use crate::service::AdminService;
 
 /// Maximum number of responses from one broker group.
 const PAGES_MAX: usize = 16;
 const CONCURRENT_REQUESTS: usize = 16;
 
-impl GroupRpc for GetConsumerProgressRequest {
+impl GroupRequest for GetConsumerProgressRequest {
     type Response = GetConsumerProgressResponse;
 
     fn execute<'a>(
@@ -43,10 +42,10 @@ impl GroupRpc for GetConsumerProgressRequest {
 }
 
 /// The namespace and the name of a topic or consumer group.
-pub(super) type Name = (String, String);
+pub(crate) type Name = (String, String);
 
 /// The progress of a consumer group in one queue.
-pub(super) struct Queue {
+pub(crate) struct Queue {
     pub topic: Resource,
     pub broker_group: String,
     pub state: QueueLag,
@@ -56,7 +55,7 @@ pub(super) struct Queue {
 
 /// Sums over queues.
 #[derive(Default)]
-pub(super) struct Totals {
+pub(crate) struct Totals {
     pub lag: u64,
     pub in_flight: u64,
     /// The number of messages that have ever entered the queues.
@@ -65,7 +64,7 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn of(queues: &[Queue]) -> Self {
+    pub(crate) fn of(queues: &[Queue]) -> Self {
         queues.iter().fold(Self::default(), |sum, queue| Self {
             lag: sum.lag + queue.state.lag,
             in_flight: sum.in_flight + queue.state.in_flight,
@@ -75,27 +74,22 @@ impl Totals {
     }
 }
 
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// The queues of each consumer group.
     pub groups: BTreeMap<Name, Vec<Queue>>,
     /// The reasons why the result is incomplete.
     pub gaps: Vec<String>,
 }
 
-impl Progress {
-    /// Fetches the progress if the user may send `request`.
-    pub(super) async fn of(session: &Session, request: &GetConsumerProgressRequest) -> Result<Self> {
-        session.authorized(request, Self::fetch(&session.admin, &session.context(), request)).await
-    }
-
-    /// Fetches the progress in all broker groups, without authorization.
-    pub(super) async fn fetch(
-        admin: &AdminService,
+impl AdminService {
+    /// Fetches the progress in all broker groups.
+    pub(crate) async fn cluster_progress(
+        &self,
         cx: &RequestContext,
         request: &GetConsumerProgressRequest,
-    ) -> Result<Self> {
-        let gathered = gather(admin, cx, Vec::from_iter(admin.known_broker_groups()), request).await?;
-        let mut progress = Self { groups: BTreeMap::new(), gaps: gathered.gaps };
+    ) -> Result<Progress> {
+        let gathered = self.gather(cx, Vec::from_iter(self.known_broker_groups()), request).await?;
+        let mut progress = Progress { groups: BTreeMap::new(), gaps: gathered.gaps };
         let mut complete = Vec::new();
         for (broker_group, response) in gathered.found {
             match response.next_page_token.is_empty() {
@@ -105,11 +99,13 @@ impl Progress {
             progress.add(&broker_group, response);
         }
         complete.retain(|broker_group| !progress.unconsumed_in(broker_group).is_empty());
-        progress.add_unconsumed(admin, cx, complete, request.with_clients).await;
+        progress.add_unconsumed(self, cx, complete, request.with_clients).await;
         progress.groups.retain(|(_, name), _| !name.starts_with(mq_protocol::names::RETIRED_PREFIX));
         Ok(progress)
     }
+}
 
+impl Progress {
     fn add(&mut self, broker_group: &str, response: GetConsumerProgressResponse) {
         for consumer in response.consumer_groups {
             let queues = self.groups.entry((consumer.namespace, consumer.name)).or_default();
@@ -147,7 +143,7 @@ impl Progress {
         broker_groups: Vec<String>,
         with_clients: bool,
     ) {
-        let listed = match gather(admin, cx, broker_groups, &ListTopicsRequest::default()).await {
+        let listed = match admin.gather(cx, broker_groups, &ListTopicsRequest::default()).await {
             Ok(listed) => listed,
             Err(error) => {
                 self.gaps.push(format!("The lag may be incomplete: {error}."));

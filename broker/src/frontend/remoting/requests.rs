@@ -1,0 +1,212 @@
+//! Describes each request once. The guard has the table of permissions, in `mq_auth::remoting`.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use mq_remoting::request::*;
+use mq_remoting::{Frame, routes};
+
+use super::admin::{self, acl, clients, groups, messages, progress, settings, statistics, topics};
+use super::members::{self, heartbeat, locks};
+use super::{Call, Result, offsets, pull, reply, retry, send, transaction};
+use crate::service::sessions::Session;
+use crate::service::{Leader, Replica};
+
+/// Requests carry no deadline. Producers and consumers wait for 3 s.
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_millis(2_700);
+/// Admin tools wait for 20 s, and some requests wait for a consumer in turn.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(12);
+/// Clients wait for 30 s.
+const SUSPEND_MAX: Duration = Duration::from_secs(25);
+
+pub(super) struct Spec {
+    /// A label from a fixed set, since clients choose the code.
+    pub metric: &'static str,
+    pub timeout: Timeout,
+    pub order: Order,
+    pub fence: Fence,
+    pub role: Role,
+    pub handler: Handler,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Timeout {
+    Client,
+    Admin,
+    /// A long poll. It ends when its connection closes.
+    Poll,
+}
+
+/// The earlier requests of its connection that a request waits for.
+pub(super) enum Order {
+    Free,
+    /// `PerQueue` requests for the same queue, and `Serial` ones.
+    PerQueue,
+    /// All `PerQueue` and `Serial` requests.
+    Serial,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Fence {
+    Off,
+    /// A late copy of the request would undo those that followed it, so it takes effect in one term only.
+    Term,
+}
+
+/// What a request shows its connection to be used for.
+pub(super) enum Role {
+    Any,
+    Producer,
+    Consumer,
+}
+
+type Handling<'a> = BoxFuture<'a, Result<Frame>>;
+type Receive = for<'a> fn(&'a Call, &'a Session) -> Handling<'a>;
+/// Must be idempotent, because a request is repeated after an unknown outcome.
+type Execute = for<'a> fn(&'a Call, Leader<'a>) -> Handling<'a>;
+
+pub(super) enum Handler {
+    /// The connection queues it behind its earlier sends to the same queue.
+    Send,
+    /// A request for a name server.
+    Registry,
+    /// On the node that has the connection.
+    Here(Receive),
+    OnLeader(Execute),
+    /// The first part decides whether the leader executes the second.
+    Both(Receive, Execute),
+    /// It concerns a node, so a member responds itself, even without a quorum. Other nodes ask the leader.
+    OnReplica(for<'a> fn(&'a Call, Replica<'a>) -> Handling<'a>),
+    /// The leader rejects it, unless it runs a later release.
+    Unsupported,
+}
+
+/// Boxes the futures of a handler. `Tool` is `OnLeader` with the size limit for responses to admin tools.
+macro_rules! handler {
+    (Tool($run:path)) => {
+        Handler::OnLeader(|call, leader| Box::pin(async move { admin::check_size($run(call, leader).await?) }))
+    };
+    ($kind:ident $(($($run:path),+))?) => {
+        Handler::$kind $(($(|call, with| Box::pin($run(call, with))),+))?
+    };
+}
+
+macro_rules! requests {
+    ($($codes:pat $(if $guard:expr)? =>
+        $metric:literal, $timeout:ident, $order:ident, $fence:ident, $role:ident, $kind:ident $(($($run:path),+))?;)+) => {
+        pub(super) fn spec(code: i32) -> Spec {
+            match code {
+                $($codes $(if $guard)? => Spec {
+                    metric: $metric,
+                    timeout: Timeout::$timeout,
+                    order: Order::$order,
+                    fence: Fence::$fence,
+                    role: Role::$role,
+                    handler: handler!($kind $(($($run),+))?),
+                },)+
+            }
+        }
+    };
+}
+
+// code => metric, timeout, order, fence, role, handler
+requests! {
+    SEND_MESSAGE | SEND_MESSAGE_V2 => "send_message", Client, Free, Off, Producer, Send;
+    SEND_BATCH_MESSAGE => "send_batch_message", Client, Free, Off, Producer, Send;
+    SEND_REPLY_MESSAGE | SEND_REPLY_MESSAGE_V2 => "other", Admin, Free, Off, Any, Here(reply::receive);
+    RECALL_MESSAGE => "other", Client, Free, Off, Any, Here(send::recall);
+    END_TRANSACTION => "end_transaction", Client, Free, Off, Any, OnLeader(transaction::end);
+
+    PULL_MESSAGE | LITE_PULL_MESSAGE => "pull_message", Poll, Free, Off, Consumer, Both(pull::receive, pull::execute);
+    CONSUMER_SEND_MSG_BACK => "consumer_send_msg_back", Client, Free, Off, Any, OnLeader(retry::send_back);
+    QUERY_CONSUMER_OFFSET => "query_consumer_offset", Client, Serial, Off, Consumer, OnLeader(offsets::query);
+    UPDATE_CONSUMER_OFFSET => "update_consumer_offset", Client, PerQueue, Term, Consumer, OnLeader(offsets::commit);
+    GET_MIN_OFFSET => "other", Client, Free, Off, Any, OnLeader(offsets::min);
+    GET_MAX_OFFSET => "other", Client, Free, Off, Any, OnLeader(offsets::max);
+    SEARCH_OFFSET_BY_TIMESTAMP => "other", Client, Free, Off, Any, OnLeader(offsets::by_time);
+    GET_EARLIEST_MSG_STORETIME => "other", Client, Free, Off, Any, OnLeader(offsets::earliest_store_time);
+    INVOKE_BROKER_TO_RESET_OFFSET => "other", Admin, Free, Term, Any, OnLeader(offsets::reset);
+
+    HEART_BEAT => "heart_beat", Client, Free, Off, Any, Both(heartbeat::receive, heartbeat::execute);
+    UNREGISTER_CLIENT => "other", Client, Serial, Off, Any, Both(members::leave, members::unregister);
+    GET_CONSUMER_LIST_BY_GROUP => "get_consumer_list_by_group", Client, Free, Off, Consumer, OnLeader(members::consumer_list);
+    LOCK_BATCH_MQ => "lock_batch_mq", Client, Serial, Term, Any, OnLeader(locks::lock);
+    UNLOCK_BATCH_MQ => "other", Client, Serial, Off, Any, OnLeader(locks::unlock);
+    CHECK_CLIENT_CONFIG => "other", Client, Free, Off, Any, OnLeader(members::check_filter);
+    QUERY_ASSIGNMENT => "other", Client, Free, Off, Any, OnLeader(members::assignment);
+    SET_MESSAGE_REQUEST_MODE => "other", Admin, Free, Off, Any, OnLeader(members::set_request_mode);
+
+    UPDATE_AND_CREATE_TOPIC => "other", Admin, Free, Term, Any, Tool(topics::put);
+    UPDATE_AND_CREATE_TOPIC_LIST => "other", Admin, Free, Term, Any, Tool(topics::put_list);
+    DELETE_TOPIC_IN_BROKER => "other", Admin, Free, Term, Any, Tool(topics::delete);
+    GET_TOPIC_CONFIG => "other", Admin, Free, Off, Any, Tool(topics::get);
+    GET_ALL_TOPIC_CONFIG => "other", Admin, Free, Off, Any, Tool(topics::list);
+    GET_SYSTEM_TOPIC_LIST_FROM_BROKER => "other", Admin, Free, Off, Any, Tool(topics::list_system);
+
+    UPDATE_AND_CREATE_SUBSCRIPTIONGROUP => "other", Admin, Free, Term, Any, Tool(groups::put);
+    UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST => "other", Admin, Free, Term, Any, Tool(groups::put_list);
+    DELETE_SUBSCRIPTIONGROUP => "other", Admin, Free, Term, Any, Tool(groups::delete);
+    GET_SUBSCRIPTIONGROUP_CONFIG => "other", Admin, Free, Off, Any, Tool(groups::get);
+    GET_ALL_SUBSCRIPTIONGROUP_CONFIG => "other", Admin, Free, Off, Any, Tool(groups::list);
+
+    GET_TOPIC_STATS_INFO => "other", Admin, Free, Off, Any, Tool(progress::of_topic);
+    GET_CONSUME_STATS => "other", Admin, Free, Off, Any, Tool(progress::of_group);
+    GET_BROKER_CONSUME_STATS => "other", Admin, Free, Off, Any, Tool(progress::of_all_groups);
+    QUERY_CONSUME_TIME_SPAN => "other", Admin, Free, Off, Any, Tool(progress::time_spans);
+    QUERY_TOPIC_CONSUME_BY_WHO => "other", Admin, Free, Off, Any, Tool(progress::groups_of_topic);
+    QUERY_TOPICS_BY_CONSUMER => "other", Admin, Free, Off, Any, Tool(progress::topics_of_group);
+    CLONE_GROUP_OFFSET => "other", Admin, Free, Term, Any, Tool(progress::clone_offsets);
+
+    GET_CONSUMER_CONNECTION_LIST => "other", Admin, Free, Off, Any, Tool(clients::consumers);
+    QUERY_SUBSCRIPTION_BY_CONSUMER => "other", Admin, Free, Off, Any, Tool(clients::subscription);
+    GET_PRODUCER_CONNECTION_LIST => "other", Admin, Free, Off, Any, Tool(clients::producers);
+    GET_ALL_PRODUCER_INFO => "other", Admin, Free, Off, Any, Tool(clients::all_producers);
+    GET_CONSUMER_RUNNING_INFO => "other", Admin, Free, Off, Any, Tool(clients::running_info);
+    INVOKE_BROKER_TO_GET_CONSUMER_STATUS => "other", Admin, Free, Off, Any, Tool(clients::offsets);
+    CONSUME_MESSAGE_DIRECTLY => "other", Admin, Free, Off, Any, Tool(clients::consume_directly);
+    QUERY_MESSAGE => "other", Admin, Free, Off, Any, Tool(messages::query);
+    VIEW_MESSAGE_BY_ID => "other", Admin, Free, Off, Any, Tool(messages::view);
+
+    GET_BROKER_CONFIG => "other", Admin, Free, Off, Any, OnReplica(settings::describe);
+    UPDATE_BROKER_CONFIG => "other", Admin, Free, Off, Any, OnReplica(settings::update);
+    GET_BROKER_RUNTIME_INFO => "other", Admin, Free, Off, Any, OnReplica(statistics::runtime);
+    VIEW_BROKER_STATS_DATA => "other", Admin, Free, Off, Any, Tool(statistics::rates);
+    DELETE_EXPIRED_COMMITLOG => "other", Admin, Free, Off, Any, Tool(admin::delete_expired_log);
+    CLEAN_EXPIRED_CONSUMEQUEUE | CLEAN_UNUSED_TOPIC => "other", Admin, Free, Off, Any, Tool(admin::clean);
+    AUTH_CREATE_USER..=AUTH_LIST_ACL => "other", Admin, Free, Off, Any, Here(acl::receive);
+
+    GET_ROUTEINFO_BY_TOPIC => "other", Client, Free, Off, Any, Registry;
+    query if routes::is_query(query) => "other", Admin, Free, Off, Any, Registry;
+    PUT_KV_CONFIG..=DELETE_KV_CONFIG | GET_KVLIST_BY_NAMESPACE | DELETE_TOPIC_IN_NAMESRV | WIPE_WRITE_PERM_OF_BROKER
+    | ADD_WRITE_PERM_OF_BROKER | GET_NAMESRV_CONFIG | UPDATE_NAMESRV_CONFIG => "other", Admin, Free, Off, Any, Registry;
+
+    CHECK_TRANSACTION_STATE | NOTIFY_CONSUMER_IDS_CHANGED
+    | GET_ALL_CONSUMER_OFFSET..=GET_ALL_DELAY_OFFSET => "other", Client, Free, Off, Any, Unsupported;
+    _ => "other", Admin, Free, Off, Any, Unsupported;
+}
+
+/// Returns how long a request may take.
+pub(super) fn timeout(request: &Frame) -> Duration {
+    match spec(request.code).timeout {
+        Timeout::Client => CLIENT_TIMEOUT,
+        Timeout::Admin => ADMIN_TIMEOUT,
+        Timeout::Poll => {
+            let suspend = request.optional("suspendTimeoutMillis").ok().flatten().unwrap_or(0);
+            Duration::from_millis(suspend).min(SUSPEND_MAX) + CLIENT_TIMEOUT
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The guard's tests require a rule for every code in `ALL`.
+    #[test]
+    fn guard_knows_every_request_that_is_served() {
+        for code in (0..=2 * POP_MESSAGE).filter(|code| !matches!(spec(*code).handler, Handler::Unsupported))
+        {
+            assert!(ALL.iter().any(|(known, _)| *known == code), "request code {code}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads and writes the topics and consumer groups of one broker group, for a request that has reached its leader.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use mq_protocol::cluster::PutSubscriptionGroupRequest;
+
+use super::{AdminService, TopicSettings};
+use crate::model::{BrokerError, Result, resource};
+use crate::service::Leader;
+use crate::service::clients::{Client, ClientSelector};
+use crate::state::{Member, StateView, SubscriptionGroup, Topic};
+
+/// How many topics or consumer groups of a list are written at a time.
+const CONCURRENT_WRITES: usize = 64;
+
+/// The online consumers of a group.
+pub(crate) struct Consumers {
+    /// In the order of their registrations.
+    pub remoting: Vec<Arc<Member>>,
+    /// With their client ids.
+    pub grpc: Vec<(String, Client)>,
+    /// The group's setting, which gRPC consumers follow.
+    pub from_latest: bool,
+}
+
+impl<'a> Leader<'a> {
+    /// Returns the state once it includes every acknowledged change.
+    pub(super) async fn current(self, deadline: Instant) -> Result<&'a StateView> {
+        self.group.read_barrier(deadline).await?;
+        Ok(&self.group.open()?.view)
+    }
+}
+
+impl AdminService {
+    pub(crate) async fn current_topic(
+        &self,
+        leader: Leader<'_>,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Arc<Topic>> {
+        Ok(named_topic(leader.current(deadline).await?, name)?)
+    }
+
+    /// Returns a log index and the topics at that index.
+    pub(crate) async fn current_topics(
+        &self,
+        leader: Leader<'_>,
+        deadline: Instant,
+    ) -> Result<(u64, Vec<Arc<Topic>>)> {
+        Ok(leader.current(deadline).await?.topics_with_index())
+    }
+
+    /// Returns a consumer group's settings. A broker group without a copy would take them from another one on first use.
+    pub(crate) async fn current_consumer_group(
+        &self,
+        leader: Leader<'_>,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Arc<SubscriptionGroup>> {
+        let group = match leader.current(deadline).await?.group("", name) {
+            Some(group) => Some(group),
+            None => self.broker.consumer_group(&resource("", name)).await?,
+        };
+        Ok(group.ok_or_else(|| BrokerError::UnknownGroup { group: name.to_owned() })?)
+    }
+
+    /// Returns the applied log index and the consumer groups.
+    pub(crate) async fn current_consumer_groups(
+        &self,
+        leader: Leader<'_>,
+        deadline: Instant,
+    ) -> Result<(u64, Vec<Arc<SubscriptionGroup>>)> {
+        let view = leader.current(deadline).await?;
+        Ok((view.applied().index.0, view.groups()))
+    }
+
+    pub(crate) async fn current_consumers(
+        &self,
+        leader: Leader<'_>,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Consumers> {
+        let view = leader.current(deadline).await?;
+        let group = view.group("", name);
+        let mut remoting = group.as_ref().map(|group| view.members(group)).unwrap_or_default();
+        remoting.sort_by_key(|member| member.index);
+        let (mut grpc, _) = self.broker.clients.connected(ClientSelector::Group(name), "", usize::MAX);
+        grpc.retain(|(_, client)| client.protocol == "gRPC");
+        Ok(Consumers { remoting, grpc, from_latest: group.is_some_and(|group| group.from_latest) })
+    }
+
+    /// Creates or updates this broker group's copies of topics, after checking the settings of all.
+    pub(crate) async fn set_topics(
+        &self,
+        Leader { group, term }: Leader<'_>,
+        list: Vec<TopicSettings>,
+        deadline: Instant,
+    ) -> Result<()> {
+        list.iter().try_for_each(|settings| settings.check(group))?;
+        let set = |settings| async move { self.set_topic(group, &settings, term, deadline).await };
+        stream::iter(list).map(set).buffer_unordered(CONCURRENT_WRITES).try_collect().await
+    }
+
+    /// Creates or updates consumer groups.
+    pub(crate) async fn set_consumer_groups(
+        &self,
+        Leader { group, term }: Leader<'_>,
+        list: Vec<PutSubscriptionGroupRequest>,
+        deadline: Instant,
+    ) -> Result<()> {
+        let set = |request| self.upsert_consumer_group(group, request, term, deadline);
+        stream::iter(list)
+            .map(set)
+            .buffer_unordered(CONCURRENT_WRITES)
+            .try_collect::<Vec<_>>()
+            .await
+            .map(drop)
+    }
+}
+
+/// Returns the topic with a name that has not been validated.
+pub(super) fn named_topic(view: &StateView, name: &str) -> Result<Arc<Topic>, BrokerError> {
+    let unknown = || BrokerError::UnknownTopic { topic: name[..name.floor_char_boundary(255)].to_owned() };
+    view.topic("", name).ok_or_else(unknown)
+}
