@@ -2,6 +2,7 @@
 //!
 //! A front end decodes a request, calls [`BrokerService`] or [`AdminService`], and encodes the result. The service
 //! validates the request, opens its tracing span, finds the broker group and executes the request on the leader.
+//! Remoting requests are forwarded as whole frames, so the methods for them take the `Leader` that `relay` has found.
 
 mod access;
 mod admin;
