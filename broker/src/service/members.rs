@@ -29,7 +29,7 @@ impl BrokerService {
     /// Records a consumer's heartbeat for one group, creating the group and its retry topic if necessary.
     pub(crate) async fn register_consumer(
         &self,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, .. }: Leader<'_>,
         member: &MemberId,
         registration: &ConsumerRegistration,
         deadline: Instant,
@@ -137,9 +137,8 @@ impl BrokerService {
     /// Removes a consumer that is shutting down, after storing its offsets. Its locks stay until it releases them or they expire.
     pub(crate) async fn unregister_consumer(
         &self,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, deadline }: Leader<'_>,
         member: MemberId,
-        deadline: Instant,
     ) -> Result<()> {
         names::group(&member.group)?;
         names::client_id(&member.client_id)?;
@@ -151,11 +150,10 @@ impl BrokerService {
     /// Returns the term, which the caller repeats as `reported_in` to confirm that this leader has kept the report.
     pub(crate) async fn consumer_disconnected(
         &self,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, deadline }: Leader<'_>,
         client_id: &str,
         groups: &[&str],
         reported_in: Option<Term>,
-        deadline: Instant,
     ) -> Result<Term> {
         if reported_in == Some(term) {
             // A leader without a quorum cannot have removed the member.
@@ -174,9 +172,8 @@ impl BrokerService {
     /// Locks queues or renews their locks. Returns for each queue whether the client holds it now.
     pub(crate) async fn lock_queues(
         &self,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, deadline }: Leader<'_>,
         request: &LockRequest,
-        deadline: Instant,
     ) -> Result<Vec<bool>> {
         let topics: Vec<_> = request.queues.iter().map(|(topic, _)| topic.as_str()).collect();
         let group = self.group_of(broker, &request.member, &topics, term, deadline).await?;
@@ -186,9 +183,8 @@ impl BrokerService {
     /// Releases the queues that the client holds, after storing the offsets from which the next holder starts.
     pub(crate) async fn unlock_queues(
         &self,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, deadline }: Leader<'_>,
         request: &LockRequest,
-        deadline: Instant,
     ) -> Result<()> {
         names::group(&request.member.group)?;
         names::client_id(&request.member.client_id)?;

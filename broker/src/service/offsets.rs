@@ -81,7 +81,7 @@ impl BrokerService {
             let target = self.cluster.topic_target(cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let result = self.cluster.on_leader(cx, &target, &request, |broker, _| {
                 let search = search(broker, queue_name(&queue.topic, queue.id), query);
-                after_barrier(cx, broker, self.commit_by(cx), search)
+                after_barrier(broker, self.commit_by(cx), cx.respond_by(), search)
             });
             result.await
         })
@@ -91,25 +91,23 @@ impl BrokerService {
     /// Like [`Self::search_offset`], on the leader.
     pub(crate) async fn find_offset(
         &self,
-        cx: &RequestContext,
-        Leader { group, .. }: Leader<'_>,
+        Leader { group, deadline, .. }: Leader<'_>,
         (topic, queue): (&Resource, u32),
         query: OffsetQuery,
     ) -> Result<u64> {
         validate::topic(topic)?;
-        after_barrier(cx, group, cx.respond_by(), search(group, queue_name(topic, queue), query)).await
+        after_barrier(group, deadline, deadline, search(group, queue_name(topic, queue), query)).await
     }
 
     /// Returns the store time of a queue's first message.
     pub(crate) async fn earliest_store_time(
         &self,
-        cx: &RequestContext,
-        Leader { group, .. }: Leader<'_>,
+        Leader { group, deadline, .. }: Leader<'_>,
         (topic, queue): (&Resource, u32),
     ) -> Result<Option<u64>> {
         validate::topic(topic)?;
         let search = async { group.open()?.consumer.earliest_store_time(queue_name(topic, queue)).await };
-        after_barrier(cx, group, cx.respond_by(), search).await
+        after_barrier(group, deadline, deadline, search).await
     }
 }
 
@@ -119,13 +117,13 @@ fn queue_name(topic: &Resource, queue: u32) -> QueueName<'_> {
 
 /// Runs a search after a read barrier. A deposed leader would report an end that consumers have already passed.
 async fn after_barrier<T>(
-    cx: &RequestContext,
     broker: &BrokerGroup,
     barrier_deadline: Instant,
+    deadline: Instant,
     search: impl Future<Output = Result<T, BrokerError>>,
 ) -> Result<T> {
     broker.read_barrier(barrier_deadline).await?;
-    let found = tokio::time::timeout_at(cx.respond_by().into(), search).await;
+    let found = tokio::time::timeout_at(deadline.into(), search).await;
     Ok(found.unwrap_or(Err(BrokerError::ReadTimeout { operation: "offset search" }))?)
 }
 

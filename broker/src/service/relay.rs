@@ -10,11 +10,13 @@ use crate::cluster::forward::Operation;
 use crate::group::BrokerGroup;
 use crate::model::{Forwarding, Outcome, RequestContext, Result, TermFence};
 
-/// This node's leadership of a broker group in one term. A front end can only pass it back to the service.
+/// This node's leadership of a broker group, for one attempt of a request. A front end can only pass it to the service.
 #[derive(Clone, Copy)]
 pub(crate) struct Leader<'a> {
     pub(super) group: &'a BrokerGroup,
     pub(super) term: Term,
+    /// When the response is due.
+    pub(super) deadline: Instant,
 }
 
 impl<'a> Leader<'a> {
@@ -63,7 +65,7 @@ impl BrokerService {
             let target = self.cluster.named_target(broker_group)?;
             let result = self.cluster.on_leader(cx, &target, request, |group, term| async move {
                 group.require_remoting()?;
-                execute(request, Leader { group, term }).await
+                execute(request, Leader { group, term, deadline: cx.respond_by() }).await
             });
             result.await
         };

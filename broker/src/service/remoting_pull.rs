@@ -184,7 +184,7 @@ impl BrokerService {
     pub(crate) async fn pull_on_leader(
         &self,
         cx: &RequestContext,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, .. }: Leader<'_>,
         pull: &RemotingPull,
     ) -> Result<Pulled> {
         let (source @ GroupQueue { group, topic, .. }, open) = (&pull.source, broker.open()?);

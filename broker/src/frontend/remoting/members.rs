@@ -76,13 +76,13 @@ pub(super) async fn unregister(call: &Call, leader: Leader<'_>) -> Result<Frame>
         return disconnect::execute(call, leader).await;
     };
     let member = MemberId { group: group.to_owned(), client_id: call.request.text("clientID")?.to_owned() };
-    call.service().unregister_consumer(leader, member, call.cx.respond_by()).await?;
+    call.service().unregister_consumer(leader, member).await?;
     Ok(Frame::ok())
 }
 
 pub(super) async fn consumer_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let group = call.request.text("consumerGroup")?;
-    let ids = call.service().consumer_ids(leader, group, call.cx.respond_by()).await?;
+    let ids = call.service().consumer_ids(leader, group).await?;
     if ids.is_empty() {
         // Java 4 would give up its queues for an empty list, but keeps them after an error.
         return Ok(Frame::error(response::SYSTEM_ERROR, format!("consumer group {group:?} has no members")));
@@ -115,7 +115,7 @@ pub(super) async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame>
                 return Err(Rejection::invalid(text).into());
             }
         };
-        (call.service().consumer_ids(leader, &query.consumer_group, call.cx.respond_by()).await?, strategy)
+        (call.service().consumer_ids(leader, &query.consumer_group).await?, strategy)
     };
     if members.is_empty() {
         // Without a list, the client keeps its queues and asks again.

@@ -54,12 +54,12 @@ pub(super) async fn by_time(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 
 async fn search(call: &Call, leader: Leader<'_>, query: OffsetQuery) -> Result<Frame> {
     let queue = (&resource("", call.request.text("topic")?), call.request.number("queueId")?);
-    Ok(Frame::ok().with("offset", call.service().find_offset(&call.cx, leader, queue, query).await?))
+    Ok(Frame::ok().with("offset", call.service().find_offset(leader, queue, query).await?))
 }
 
 pub(super) async fn earliest_store_time(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let queue = (&resource("", call.request.text("topic")?), call.request.number("queueId")?);
-    let time = call.service().earliest_store_time(&call.cx, leader, queue).await?;
+    let time = call.service().earliest_store_time(leader, queue).await?;
     Ok(Frame::ok().with("timestamp", time.map_or(-1, i128::from)))
 }
 
@@ -79,8 +79,7 @@ pub(super) async fn reset(call: &Call, leader: Leader<'_>) -> Result<Frame> {
             time => ResetTo::BackTo(time),
         },
     };
-    let (service, deadline) = (call.service(), call.cx.respond_by());
-    let queues = service.reset_offsets(leader, (&group, &topic), queue, to, deadline).await?.queues;
+    let queues = call.service().reset_offsets(leader, (&group, &topic), queue, to).await?.queues;
     let offsets = queues.iter().map(|reset| (reset.queue, reset.after));
     Ok(Frame::ok().with_body(offset_table(call.broker_group(), &topic.name, offsets)))
 }

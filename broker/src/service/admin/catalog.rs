@@ -1,7 +1,6 @@
 //! Reads and writes the topics and consumer groups of one broker group, for a request that has reached its leader.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
@@ -27,29 +26,20 @@ pub(crate) struct Consumers {
 
 impl<'a> Leader<'a> {
     /// Returns the state once it includes every acknowledged change.
-    pub(super) async fn current(self, deadline: Instant) -> Result<&'a StateView> {
-        self.group.read_barrier(deadline).await?;
+    pub(super) async fn current(self) -> Result<&'a StateView> {
+        self.group.read_barrier(self.deadline).await?;
         Ok(&self.group.open()?.view)
     }
 }
 
 impl AdminService {
-    pub(crate) async fn current_topic(
-        &self,
-        leader: Leader<'_>,
-        name: &str,
-        deadline: Instant,
-    ) -> Result<Arc<Topic>> {
-        Ok(named_topic(leader.current(deadline).await?, name)?)
+    pub(crate) async fn current_topic(&self, leader: Leader<'_>, name: &str) -> Result<Arc<Topic>> {
+        Ok(named_topic(leader.current().await?, name)?)
     }
 
     /// Returns a log index and the topics at that index.
-    pub(crate) async fn current_topics(
-        &self,
-        leader: Leader<'_>,
-        deadline: Instant,
-    ) -> Result<(u64, Vec<Arc<Topic>>)> {
-        Ok(leader.current(deadline).await?.topics_with_index())
+    pub(crate) async fn current_topics(&self, leader: Leader<'_>) -> Result<(u64, Vec<Arc<Topic>>)> {
+        Ok(leader.current().await?.topics_with_index())
     }
 
     /// Returns a consumer group's settings. A broker group without a copy would take them from another one on first use.
@@ -57,9 +47,8 @@ impl AdminService {
         &self,
         leader: Leader<'_>,
         name: &str,
-        deadline: Instant,
     ) -> Result<Arc<SubscriptionGroup>> {
-        let group = match leader.current(deadline).await?.group("", name) {
+        let group = match leader.current().await?.group("", name) {
             Some(group) => Some(group),
             None => self.broker.consumer_group(&resource("", name)).await?,
         };
@@ -70,19 +59,13 @@ impl AdminService {
     pub(crate) async fn current_consumer_groups(
         &self,
         leader: Leader<'_>,
-        deadline: Instant,
     ) -> Result<(u64, Vec<Arc<SubscriptionGroup>>)> {
-        let view = leader.current(deadline).await?;
+        let view = leader.current().await?;
         Ok((view.applied().index.0, view.groups()))
     }
 
-    pub(crate) async fn current_consumers(
-        &self,
-        leader: Leader<'_>,
-        name: &str,
-        deadline: Instant,
-    ) -> Result<Consumers> {
-        let view = leader.current(deadline).await?;
+    pub(crate) async fn current_consumers(&self, leader: Leader<'_>, name: &str) -> Result<Consumers> {
+        let view = leader.current().await?;
         let group = view.group("", name);
         let mut remoting = group.as_ref().map(|group| view.members(group)).unwrap_or_default();
         remoting.sort_by_key(|member| member.index);
@@ -94,9 +77,8 @@ impl AdminService {
     /// Creates or updates this broker group's copies of topics, after checking the settings of all.
     pub(crate) async fn set_topics(
         &self,
-        Leader { group, term }: Leader<'_>,
+        Leader { group, term, deadline }: Leader<'_>,
         list: Vec<TopicSettings>,
-        deadline: Instant,
     ) -> Result<()> {
         list.iter().try_for_each(|settings| settings.check(group))?;
         let set = |settings| async move { self.set_topic(group, &settings, term, deadline).await };
@@ -106,9 +88,8 @@ impl AdminService {
     /// Creates or updates consumer groups.
     pub(crate) async fn set_consumer_groups(
         &self,
-        Leader { group, term }: Leader<'_>,
+        Leader { group, term, deadline }: Leader<'_>,
         list: Vec<PutSubscriptionGroupRequest>,
-        deadline: Instant,
     ) -> Result<()> {
         let set = |request| self.upsert_consumer_group(group, request, term, deadline);
         stream::iter(list)

@@ -173,6 +173,6 @@ async fn reset_offset(
         None => return Err(BadRequest("a store time or an offset to reset to is required".into()).into()),
     };
     let names = (&name, &resource(&request.namespace, &request.topic));
-    let response = service.reset_offsets(Leader { group, term }, names, request.queue, to, deadline).await?;
+    let response = service.reset_offsets(Leader { group, term, deadline }, names, request.queue, to).await?;
     Ok(ResetOffsetResponse { result: Some(ok(true)), ..response })
 }

@@ -54,9 +54,8 @@ impl AdminService {
     /// On the leader, finds messages by key or message id, newest first. Reduces `request.max` to its limit.
     pub(crate) async fn search_messages(
         &self,
-        Leader { group, .. }: Leader<'_>,
+        Leader { group, deadline, .. }: Leader<'_>,
         mut request: FindMessagesRequest,
-        deadline: Instant,
     ) -> Result<Vec<Hit>> {
         request.max = request.max.min(MAX_PAGE_SIZE as u32);
         group.read_barrier(deadline).await?;
@@ -73,12 +72,11 @@ impl AdminService {
     /// message, which its send returned, resolves once a pointer has put the message in its queue.
     pub(crate) async fn message_at(
         &self,
-        leader @ Leader { group, .. }: Leader<'_>,
+        leader @ Leader { group, deadline, .. }: Leader<'_>,
         offset: u64,
-        deadline: Instant,
     ) -> Result<Option<Hit>> {
         let request = FindMessagesRequest { by: Some(By::LogOffset(offset)), ..Default::default() };
-        if let Some(hit) = self.search_messages(leader, request, deadline).await?.pop() {
+        if let Some(hit) = self.search_messages(leader, request).await?.pop() {
             return Ok(Some(hit));
         }
         let shared = group.open()?.view.shared();

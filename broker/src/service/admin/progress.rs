@@ -72,9 +72,8 @@ impl AdminService {
         &self,
         leader: Leader<'_>,
         scope: ProgressScope<'_>,
-        deadline: Instant,
     ) -> Result<Vec<TopicProgress>> {
-        let view = leader.current(deadline).await?;
+        let view = leader.current().await?;
         let selections = match scope {
             ProgressScope::Topic { topic, consumer_group } => {
                 let consumer = consumer_group.and_then(|name| view.group("", name));
@@ -120,9 +119,8 @@ impl AdminService {
         &self,
         leader: Leader<'_>,
         topic: &str,
-        deadline: Instant,
     ) -> Result<BTreeSet<String>> {
-        let view = leader.current(deadline).await?;
+        let view = leader.current().await?;
         let known = view.topic("", topic);
         let subscribes = |group: &SubscriptionGroup| {
             known.as_ref().and_then(|topic| view.subscription(group, topic)).is_some_and(|state| !state.ended)
@@ -141,13 +139,8 @@ impl AdminService {
     }
 
     /// Returns the topics that a consumer group consumes, or has consumed without ending its subscription.
-    pub(crate) async fn topics_of(
-        &self,
-        leader: Leader<'_>,
-        consumer_group: &str,
-        deadline: Instant,
-    ) -> Result<Vec<String>> {
-        let selections = self.consumed_by(leader.current(deadline).await?, consumer_group, false);
+    pub(crate) async fn topics_of(&self, leader: Leader<'_>, consumer_group: &str) -> Result<Vec<String>> {
+        let selections = self.consumed_by(leader.current().await?, consumer_group, false);
         Ok(selections.iter().map(|selection| selection.topic.name.clone()).collect())
     }
 
@@ -217,12 +210,11 @@ impl AdminService {
     /// Returns the store time of the message that `offset` selects in each queue, or `None` where there is none.
     pub(crate) async fn store_times(
         &self,
-        leader: Leader<'_>,
+        Leader { group, deadline, .. }: Leader<'_>,
         topics: &[TopicProgress],
         offset: fn(&QueueProgress) -> Option<u64>,
-        deadline: Instant,
     ) -> Result<Vec<Option<u64>>> {
-        let (shared, mut messages) = (leader.group.open()?.view.shared(), Vec::new());
+        let (shared, mut messages) = (group.open()?.view.shared(), Vec::new());
         for TopicProgress { selection: Selection { topic, .. }, queues } in topics {
             let id = |queue| QueueId::new(topic.id, topic.incarnation, queue);
             messages.extend((0..).map(id).zip(queues.iter().map(offset)));
@@ -244,13 +236,12 @@ impl AdminService {
     /// includes the topics that the remoting consumers of `from` have stopped subscribing to.
     pub(crate) async fn copy_offsets(
         &self,
-        leader @ Leader { group, term }: Leader<'_>,
+        leader @ Leader { group, term, deadline }: Leader<'_>,
         (from, to): (&str, &str),
         only_topic: Option<&str>,
         offline: bool,
-        deadline: Instant,
     ) -> Result<()> {
-        let view = leader.current(deadline).await?;
+        let view = leader.current().await?;
         // Other broker groups may have the source although this one does not.
         if self.broker.consumer_group(&resource("", from)).await?.is_none() {
             return Err(BrokerError::UnknownGroup { group: from.to_owned() }.into());

@@ -24,9 +24,8 @@ impl BrokerService {
     /// Returns the sorted ids of a group's members in `broker` and in every other broker group that responds.
     pub(crate) async fn consumer_ids(
         &self,
-        Leader { group: broker, .. }: Leader<'_>,
+        Leader { group: broker, deadline, .. }: Leader<'_>,
         group: &str,
-        deadline: Instant,
     ) -> Result<Vec<String>> {
         names::group(group)?;
         let cluster = &self.cluster;

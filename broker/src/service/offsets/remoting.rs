@@ -30,7 +30,7 @@ impl BrokerService {
     pub(crate) async fn query_pull_offset(
         &self,
         cx: &RequestContext,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, .. }: Leader<'_>,
         source: &GroupQueue,
         only_stored: bool,
     ) -> Result<Option<u64>> {
@@ -55,7 +55,7 @@ impl BrokerService {
     pub(crate) async fn commit_pull_offset(
         &self,
         cx: &RequestContext,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, .. }: Leader<'_>,
         source: &GroupQueue,
         offset: u64,
         is_awaited: bool,
@@ -95,11 +95,10 @@ impl BrokerService {
     /// Moves a group's offsets in one queue or all queues of a topic, and tells its remoting consumers.
     pub(crate) async fn reset_offsets(
         &self,
-        Leader { group: broker, term }: Leader<'_>,
+        Leader { group: broker, term, deadline }: Leader<'_>,
         (group, topic): (&Resource, &Resource),
         queue: Option<u32>,
         to: ResetTo,
-        deadline: Instant,
     ) -> Result<ResetOffsetResponse> {
         // Otherwise a consumer group that has not been used here yet would later start at the oldest message.
         if !broker.has_subscription_group(group, deadline).await?

@@ -72,7 +72,7 @@ async fn sessions(call: &Call, keep: impl Fn(&SessionInfo) -> bool) -> BTreeMap<
 
 pub(crate) async fn consumers(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let group = group_name(call, "consumerGroup")?;
-    let consumers = call.admin().current_consumers(leader, group, call.cx.respond_by()).await?;
+    let consumers = call.admin().current_consumers(leader, group).await?;
     let (push, broadcasting, start) = match (consumers.remoting.last(), consumers.grpc.first()) {
         (Some(member), _) => {
             let registration = &member.registration;
@@ -107,8 +107,7 @@ pub(crate) async fn consumers(call: &Call, leader: Leader<'_>) -> Result<Frame> 
 pub(crate) async fn subscription(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (group, topic) =
         (group_name(call, "group")?, call.request.optional_text("topic").unwrap_or_default());
-    let found = subscriptions(&call.admin().current_consumers(leader, group, call.cx.respond_by()).await?)
-        .remove(topic);
+    let found = subscriptions(&call.admin().current_consumers(leader, group).await?).remove(topic);
     Ok(Frame::ok().with_json(&json!({ "group": group, "topic": topic, "subscriptionData": found })))
 }
 
@@ -184,7 +183,7 @@ pub(crate) async fn consume_directly(call: &Call, leader: Leader<'_>) -> Result<
 /// Collects the offsets that the consumers hold in memory. Those that do not respond are omitted, as in RocketMQ.
 pub(crate) async fn offsets(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (group, only) = (group_name(call, "group")?, call.request.optional_text("clientAddr"));
-    let members = call.admin().current_consumers(leader, group, call.cx.respond_by()).await?.remoting;
+    let members = call.admin().current_consumers(leader, group).await?.remoting;
     if members.is_empty() {
         return Err(not_online(response::SYSTEM_ERROR, group).into());
     }

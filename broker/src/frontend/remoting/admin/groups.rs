@@ -135,7 +135,7 @@ pub(crate) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 async fn put_all(call: &Call, leader: Leader<'_>, list: Vec<GroupConfig>) -> Result<Frame> {
     check_list_length(list.len())?;
     let requests = list.into_iter().map(GroupConfig::into_request).collect::<Result<Vec<_>, _>>()?;
-    call.admin().set_consumer_groups(leader, requests, call.cx.respond_by()).await?;
+    call.admin().set_consumer_groups(leader, requests).await?;
     Ok(Frame::ok())
 }
 
@@ -148,13 +148,13 @@ pub(crate) async fn delete(call: &Call, _: Leader<'_>) -> Result<Frame> {
 
 pub(crate) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let name = group_name(call, "group")?;
-    let group = call.admin().current_consumer_group(leader, name, call.cx.respond_by()).await?;
+    let group = call.admin().current_consumer_group(leader, name).await?;
     Ok(Frame::ok().with_json(&describe(&group)))
 }
 
 /// Returns all consumer groups. Without `totalGroupNum` in the response, a client that asked for a page knows that it has all.
 pub(crate) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let (index, groups) = call.admin().current_consumer_groups(leader, call.cx.respond_by()).await?;
+    let (index, groups) = call.admin().current_consumer_groups(leader).await?;
     let groups = groups.iter().filter(|group| group.namespace.is_empty());
     let table: BTreeMap<_, _> = groups.map(|group| (&group.name, describe(group))).collect();
     let body =

@@ -30,7 +30,7 @@ pub(crate) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         ..FindMessagesRequest::default()
     };
     let mut body = Vec::new();
-    for hit in call.admin().search_messages(leader, query, call.cx.respond_by()).await? {
+    for hit in call.admin().search_messages(leader, query).await? {
         let before = body.len();
         record::encode_readable(&hit.delivery(), &hit.topic.name, call, &mut body).await?;
         if before > 0 && body.len() > BODY_BYTES_MAX {
@@ -58,7 +58,7 @@ pub(crate) async fn view(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 pub(super) async fn record_at(call: &Call, leader: Leader<'_>, offset: i64) -> Result<Vec<u8>> {
     // Clients also decode an offset from ids that contain none, so any value is an ordinary miss.
     let hit = match u64::try_from(offset) {
-        Ok(offset) => call.admin().message_at(leader, offset, call.cx.respond_by()).await?,
+        Ok(offset) => call.admin().message_at(leader, offset).await?,
         Err(_) => None,
     };
     let missing =

@@ -26,7 +26,7 @@ async fn store_times(
     topics: &[TopicProgress],
     offset: fn(&QueueProgress) -> Option<u64>,
 ) -> Result<std::vec::IntoIter<Option<u64>>> {
-    Ok(call.admin().store_times(leader, topics, offset, call.cx.respond_by()).await?.into_iter())
+    Ok(call.admin().store_times(leader, topics, offset).await?.into_iter())
 }
 
 fn last_stored(queue: &QueueProgress) -> Option<u64> {
@@ -40,7 +40,7 @@ fn last_consumed(queue: &QueueProgress) -> Option<u64> {
 pub(crate) async fn of_topic(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let topic = call.request.text("topic")?;
     let scope = ProgressScope::Topic { topic, consumer_group: None };
-    let progress = call.admin().current_progress(leader, scope, call.cx.respond_by()).await?;
+    let progress = call.admin().current_progress(leader, scope).await?;
     let times = store_times(call, leader, &progress, last_stored).await?;
     let rows = progress.iter().flat_map(queues).zip(times).map(|((queue, at), time)| {
         let row =
@@ -57,7 +57,7 @@ pub(crate) async fn of_group(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let topics = call.request.optional_text("topicList").or(call.request.optional_text("topic"));
     let scope =
         ProgressScope::ConsumerGroup { name: group, topics: topics.map(|names| names.split(';').collect()) };
-    let progress = call.admin().current_progress(leader, scope, call.cx.respond_by()).await?;
+    let progress = call.admin().current_progress(leader, scope).await?;
     let mut times = store_times(call, leader, &progress, last_consumed).await?;
     Ok(Frame::ok().with_body(consume_stats(call, group, &progress, &mut times)))
 }
@@ -91,7 +91,7 @@ fn consume_stats(
 
 pub(crate) async fn of_all_groups(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let scope = ProgressScope::All { only_fifo: call.request.flag("isOrder") };
-    let progress = call.admin().current_progress(leader, scope, call.cx.respond_by()).await?;
+    let progress = call.admin().current_progress(leader, scope).await?;
     let mut times = store_times(call, leader, &progress, last_consumed).await?;
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for topic in &progress {
@@ -117,7 +117,7 @@ pub(crate) async fn of_all_groups(call: &Call, leader: Leader<'_>) -> Result<Fra
 pub(crate) async fn time_spans(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (group, topic) = (group_name(call, "group")?, call.request.text("topic")?);
     let scope = ProgressScope::Topic { topic, consumer_group: Some(group) };
-    let progress = call.admin().current_progress(leader, scope, call.cx.respond_by()).await?;
+    let progress = call.admin().current_progress(leader, scope).await?;
     let first = store_times(call, leader, &progress, |queue| Some(queue.min)).await?;
     let last = store_times(call, leader, &progress, last_stored).await?;
     let consumed = store_times(call, leader, &progress, last_consumed).await?;
@@ -139,19 +139,18 @@ pub(crate) async fn time_spans(call: &Call, leader: Leader<'_>) -> Result<Frame>
 }
 
 pub(crate) async fn groups_of_topic(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let groups =
-        call.admin().consumer_groups_of(leader, call.request.text("topic")?, call.cx.respond_by()).await?;
+    let groups = call.admin().consumer_groups_of(leader, call.request.text("topic")?).await?;
     Ok(Frame::ok().with_json(&json!({ "groupList": groups })))
 }
 
 pub(crate) async fn topics_of_group(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let topics = call.admin().topics_of(leader, group_name(call, "group")?, call.cx.respond_by()).await?;
+    let topics = call.admin().topics_of(leader, group_name(call, "group")?).await?;
     Ok(Frame::ok().with_json(&json!({ "topicList": topics, "brokerAddr": call.store_host() })))
 }
 
 pub(crate) async fn clone_offsets(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let groups = (group_name(call, "srcGroup")?, group_name(call, "destGroup")?);
     let (topic, offline) = (call.request.optional_text("topic"), call.request.flag("offline"));
-    call.admin().copy_offsets(leader, groups, topic, offline, call.cx.respond_by()).await?;
+    call.admin().copy_offsets(leader, groups, topic, offline).await?;
     Ok(Frame::ok())
 }

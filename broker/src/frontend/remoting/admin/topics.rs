@@ -85,7 +85,7 @@ fn parse_type(name: &str) -> Result<u32, Rejection> {
 
 pub(crate) async fn put(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let settings = TopicConfig::from_header(&call.request)?.into_settings()?;
-    call.admin().set_topics(leader, vec![settings], call.cx.respond_by()).await?;
+    call.admin().set_topics(leader, vec![settings]).await?;
     Ok(Frame::ok())
 }
 
@@ -98,7 +98,7 @@ pub(crate) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let list = call.request.json::<Body>()?.topic_config_list;
     check_list_length(list.len())?;
     let list = list.into_iter().map(TopicConfig::into_settings).collect::<Result<Vec<_>, _>>()?;
-    call.admin().set_topics(leader, list, call.cx.respond_by()).await?;
+    call.admin().set_topics(leader, list).await?;
     Ok(Frame::ok())
 }
 
@@ -111,20 +111,20 @@ pub(crate) async fn delete(call: &Call, _: Leader<'_>) -> Result<Frame> {
 }
 
 pub(crate) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let topic = call.admin().current_topic(leader, call.request.text("topic")?, call.cx.respond_by()).await?;
+    let topic = call.admin().current_topic(leader, call.request.text("topic")?).await?;
     Ok(Frame::ok().with_json(&describe(&topic)))
 }
 
 /// Returns all topics. Without `totalTopicNum` in the response, a client that asked for a page knows that it has all.
 pub(crate) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let (index, topics) = call.admin().current_topics(leader, call.cx.respond_by()).await?;
+    let (index, topics) = call.admin().current_topics(leader).await?;
     let topics = topics.iter().filter(|topic| topic.namespace.is_empty());
     let table: BTreeMap<_, _> = topics.map(|topic| (&topic.name, describe(topic))).collect();
     Ok(Frame::ok().with_json(&json!({ "topicConfigTable": table, "dataVersion": data_version(index) })))
 }
 
 pub(crate) async fn list_system(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let (_, topics) = call.admin().current_topics(leader, call.cx.respond_by()).await?;
+    let (_, topics) = call.admin().current_topics(leader).await?;
     let has_traces = topics.iter().any(|topic| topic.namespace.is_empty() && topic.name == TRACE_TOPIC);
     let names = Vec::from_iter(has_traces.then_some(TRACE_TOPIC));
     Ok(Frame::ok().with_json(&json!({ "topicList": names })))

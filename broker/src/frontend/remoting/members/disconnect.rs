@@ -70,9 +70,6 @@ async fn send(call: &Call, request: Frame) -> Option<u64> {
 pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (client_id, groups) = (call.request.text("clientID")?, call.request.text(GROUPS)?);
     let (groups, reported_in) = (Vec::from_iter(groups.split(',')), call.request.optional(TERM)?.map(Term));
-    let term = call
-        .service()
-        .consumer_disconnected(leader, client_id, &groups, reported_in, call.cx.respond_by())
-        .await?;
+    let term = call.service().consumer_disconnected(leader, client_id, &groups, reported_in).await?;
     Ok(Frame::ok().with(TERM, term.0))
 }

@@ -20,7 +20,7 @@ fn decode(call: &Call) -> Result<(LockRequest, Vec<Queue>)> {
 
 pub(crate) async fn lock(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (request, sent) = decode(call)?;
-    let granted = call.service().lock_queues(leader, &request, call.cx.respond_by()).await?;
+    let granted = call.service().lock_queues(leader, &request).await?;
     let held: Vec<_> =
         sent.into_iter().zip(granted).filter_map(|(queue, granted)| granted.then_some(queue)).collect();
     Ok(Frame::ok().with_json(&json!({ "lockOKMQSet": held })))
@@ -28,6 +28,6 @@ pub(crate) async fn lock(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 
 pub(crate) async fn unlock(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (request, _) = decode(call)?;
-    call.service().unlock_queues(leader, &request, call.cx.respond_by()).await?;
+    call.service().unlock_queues(leader, &request).await?;
     Ok(Frame::ok())
 }
