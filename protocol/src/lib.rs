@@ -18,6 +18,8 @@ mod member;
 pub mod message;
 pub mod names;
 pub mod placement;
+#[doc(hidden)]
+pub mod plan;
 pub mod shape;
 pub mod signature;
 pub mod sql;
