@@ -173,10 +173,9 @@ impl BrokerService {
     /// Returns the API addresses of all other brokers and gateways.
     pub(super) async fn other_nodes(&self, group: &BrokerGroup) -> Vec<String> {
         let status = group.raft.status();
-        let data_members = || status.members.iter().filter(|member| !member.is_witness());
-        let members: BTreeSet<_> = data_members().map(|member| member.api_address.as_str()).collect();
+        let members: BTreeSet<_> = status.data_members().map(|member| member.api_address.as_str()).collect();
         let mut addresses = self.cluster.other_brokers.except(&members).await;
-        let peers = data_members().filter(|member| member.id != status.node_id);
+        let peers = status.data_members().filter(|member| member.id != status.node_id);
         addresses.extend(peers.map(|member| member.api_address.clone()));
         addresses
     }

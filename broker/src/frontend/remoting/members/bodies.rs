@@ -2,17 +2,16 @@
 
 use mq_protocol::cluster::consumer_registration::{Start, Style};
 use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
-use mq_remoting::{Frame, Rejection, response};
+use mq_remoting::{Frame, JSON_BODY_BYTES_MAX, Rejection, response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Enough for about 10,000 subscriptions or 25,000 queues. Parsing multiplies the size.
-const BODY_BYTES_MAX: usize = 2 << 20;
-
 pub(super) fn parse<T: DeserializeOwned>(request: &Frame) -> Result<T, Rejection> {
     let size = request.body.len();
-    if size > BODY_BYTES_MAX {
-        return Err(Rejection::invalid(format!("the body has {size} bytes, the limit is {BODY_BYTES_MAX}")));
+    if size > JSON_BODY_BYTES_MAX {
+        return Err(Rejection::invalid(format!(
+            "the body has {size} bytes, the limit is {JSON_BODY_BYTES_MAX}"
+        )));
     }
     request.json()
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
 use mq_protocol::message::record::{FLAG_COMPRESSED, FLAG_TRANSACTION_PREPARED};
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
+use mq_remoting::routes::AUTO_CREATE_TOPIC;
 use mq_remoting::{Frame, Rejection, batch, request, response, version};
 use mq_runtime::random;
 
@@ -17,8 +18,6 @@ use crate::service::validate::MESSAGES_MAX;
 /// The system flag's bits for the compression algorithm. 0 and 3 both mean zlib.
 const COMPRESSION_TYPE: u32 = 0x700;
 const ZLIB: u32 = 0x300;
-/// The topic whose route a producer uses for a topic that does not exist yet.
-const TEMPLATE_TOPIC: &str = "TBW102";
 /// The default of RocketMQ's consumers.
 const DEFAULT_RECONSUME_TIMES_MAX: i32 = 16;
 const PRODUCER_GROUP_MAX: usize = 255;
@@ -159,7 +158,7 @@ fn message(
     }
     let immunity_s =
         properties.get(name::CHECK_IMMUNITY_TIME).and_then(|seconds| seconds.parse::<u64>().ok());
-    let creates = header.template_topic == TEMPLATE_TOPIC && header.template_queues > 0;
+    let creates = header.template_topic == AUTO_CREATE_TOPIC && header.template_queues > 0;
     Ok(Message {
         body,
         properties: normalize(&properties, is_half.then_some(header.producer_group))?,
