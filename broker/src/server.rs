@@ -328,7 +328,14 @@ impl Services {
         let (broker, random) = (Arc::clone(&service), deps.random.clone());
         let mut directories = config.data_groups().map(|group| config.data.join(&group.name));
         let has_served = directories.any(|directory| deps.fs.exists(&directory).unwrap_or(false));
-        let admin = Arc::new(AdminService { broker, random, disk, retention, witnesses: Arc::default() });
+        let admin = Arc::new(AdminService {
+            broker,
+            random,
+            disk,
+            retention,
+            witnesses: Arc::default(),
+            topic_locks: Arc::default(),
+        });
         Self { service, admin, cluster, has_served }
     }
 

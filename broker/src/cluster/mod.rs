@@ -12,6 +12,7 @@ mod message_admin;
 pub(crate) mod name_server_discovery;
 pub(crate) mod operations;
 pub(crate) mod other_brokers;
+pub(crate) mod placement_claims;
 pub(crate) mod published;
 mod queue_sharing;
 pub mod registration;

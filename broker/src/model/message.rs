@@ -2,7 +2,7 @@
 
 use mq_protocol::message::Record;
 use mq_protocol::message::properties::{self, name};
-use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
+pub(crate) use mq_protocol::plan::is_derived;
 
 use super::{Delivery, Message, MessageType};
 
@@ -22,11 +22,6 @@ pub(crate) fn property<'a>(message: &'a Message, key: &str) -> Option<&'a str> {
 pub(crate) fn reconsume_times(record: &Record<'_>, overlay: &[u8]) -> i32 {
     let replaced = properties::find(overlay, name::RECONSUME_TIME);
     replaced.and_then(|count| count.parse().ok()).unwrap_or(record.reconsume_times)
-}
-
-/// Returns whether a topic holds the retries or the dead letters of a consumer group.
-pub(crate) fn is_derived(topic: &str) -> bool {
-    topic.starts_with(RETRY_PREFIX) || topic.starts_with(DEAD_LETTER_PREFIX)
 }
 
 /// Returns the topic that a message was first sent to, with its namespace. A pointer leads to the original record, and

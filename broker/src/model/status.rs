@@ -4,6 +4,7 @@ use mq_protocol::cluster::AdminResult;
 use mq_protocol::forward::Failure;
 use mq_protocol::headers::{self, LeaderHint};
 use mq_protocol::names::{Field, Invalid, Problem};
+use mq_protocol::plan::PlanError;
 
 use super::{BrokerError, ErrorCode as Code, InvalidRequest};
 
@@ -67,6 +68,18 @@ impl Error {
         match known.into_iter().find(|known| *known == reason) {
             Some(reason) => Self { reason: Some(reason), outcome: Outcome::Final, ..self },
             None => self,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl From<PlanError> for Error {
+    fn from(error: PlanError) -> Self {
+        match error {
+            PlanError::Invalid(text) => InvalidRequest::BadRequest(text).into(),
+            PlanError::Unreachable { .. } => {
+                Self { outcome: Outcome::NotApplied, ..Self::new(Code::HaNotAvailable, error.to_string()) }
+            }
         }
     }
 }

@@ -43,11 +43,6 @@ fn highest<'a>(mut names: impl ExactSizeIterator<Item = &'a String>, key: &str) 
     name.map(String::as_str)
 }
 
-/// Returns the placement of the first copy that stores one.
-pub(super) fn stored(copies: &[Route]) -> Option<&[String]> {
-    copies.iter().map(|copy| &copy.placement[..]).find(|placement| !placement.is_empty())
-}
-
 /// Returns the broker groups over which the topic's message groups are spread.
 pub(super) fn effective(copies: &[Route]) -> Vec<String> {
     mq_protocol::placement::effective(copies.iter().map(|copy| (&*copy.broker_group, &*copy.placement)))
@@ -56,7 +51,8 @@ pub(super) fn effective(copies: &[Route]) -> Vec<String> {
 /// Returns the broker group of a message group. Copies disagree while their placement is being replaced; one that
 /// claims the message group then wins, since no other would accept it.
 pub(super) fn owner<'a>(copies: &'a [Route], message_group: &str) -> Option<&'a str> {
-    let Some(placement) = stored(copies) else {
+    let Some(placement) = copies.iter().map(|copy| &copy.placement[..]).find(|stored| !stored.is_empty())
+    else {
         return highest(copies.iter().map(|copy| &copy.broker_group), message_group);
     };
     let owner = |placement: &'a [String]| highest(placement.iter(), message_group);

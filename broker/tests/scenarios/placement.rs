@@ -49,7 +49,7 @@ async fn put(config: &Config, topic: PutTopicRequest) -> i32 {
 }
 
 async fn copy(config: &Config, group: &str) -> Option<TopicInfo> {
-    let request = ListTopicsRequest { group: group.into(), with_queues: true };
+    let request = ListTopicsRequest { group: group.into(), with_queues: true, ..Default::default() };
     admin(config).list_topics(request).await.expect("a response").into_inner().topics.pop()
 }
 
@@ -134,6 +134,38 @@ async fn new_copy_keeps_the_placement_of_the_others() {
     for queue in client.route("t").await.message_queues {
         let writable = queue.permission() == v2::Permission::ReadWrite;
         assert_eq!(writable, queue.broker.expect("a broker").name == "broker-a");
+    }
+    stop(brokers).await;
+}
+
+/// The node has no name servers, so each leader asks all others.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_creations_agree_on_one_placement() {
+    let _permit = test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let (config, brokers) = three_groups(dir.path()).await;
+    for trial in 0..100 {
+        let config = &config;
+        let create = |group| async move {
+            let topic = PutTopicRequest { allow_reorder: trial % 2 == 0, ..typed(group, MessageType::Fifo) };
+            let mut code = RETRY;
+            wait_until("the request is decided", async || {
+                code = place(config, topic.clone(), &[group]).await;
+                code < 42_900
+            })
+            .await;
+            code
+        };
+        let mut codes = futures::future::join_all(GROUPS.map(create)).await;
+        let winner = GROUPS[codes.iter().position(|code| *code == OK).expect("a winner")];
+        codes.sort_unstable();
+        assert_eq!(codes, [OK, 40_000, 40_000], "trial {trial}");
+        for group in GROUPS {
+            let placement = copy(config, group).await.map(|copy| copy.placement);
+            assert_eq!(placement, (group == winner).then(|| vec![winner.to_owned()]), "trial {trial}");
+        }
+        let delete = DeleteTopicRequest { group: winner.into(), name: "t".into(), ..Default::default() };
+        assert_eq!(admin(config).delete_topic(delete).await.expect("a response").into_inner().code, OK);
     }
     stop(brokers).await;
 }

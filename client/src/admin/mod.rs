@@ -6,6 +6,8 @@ mod acl;
 mod backlog;
 mod backup;
 mod clients;
+#[doc(hidden)]
+pub mod cluster;
 mod digest;
 mod feature_level;
 mod join;
@@ -20,7 +22,7 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mq_protocol::cluster;
+use mq_protocol::cluster as wire;
 use mq_protocol::cluster::broker_admin_client::BrokerAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
 use mq_protocol::names;
@@ -33,9 +35,13 @@ use request::status_cause;
 
 pub use backup::GroupCopy;
 pub use clients::{ConnectedClient, ConnectedClients};
+#[doc(inline)]
+pub use cluster::{Applied, DrainOptions, Event, Obstacle, OperationError, RetireOptions};
 pub use digest::{Difference, DigestReport, MemberDigest, comparable};
 pub use kv::{KvChange, KvListing};
 pub use members::{MemberGroup, Replacement};
+#[doc(inline)]
+pub use mq_protocol::plan::Scope;
 pub use status::{ClusterStatus, GroupView, MemberView};
 
 /// Timeout of a write, or of a read that may touch the disk, at one node.
@@ -85,7 +91,7 @@ pub struct BrokerGroupEntry {
     /// The Raft term.
     pub term: u64,
     /// The members, ordered by id.
-    pub members: Vec<cluster::MemberStatus>,
+    pub members: Vec<wire::MemberStatus>,
     /// Whether the group's registration with the name servers has timed out.
     pub lost: bool,
 }
@@ -93,7 +99,7 @@ pub struct BrokerGroupEntry {
 impl BrokerGroupEntry {
     /// Returns the members that store messages and serve requests: all but the witnesses.
     #[doc(hidden)]
-    pub fn data_members(&self) -> impl Iterator<Item = &cluster::MemberStatus> {
+    pub fn data_members(&self) -> impl Iterator<Item = &wire::MemberStatus> {
         self.members.iter().filter(|member| !member.is_witness())
     }
 }
@@ -153,7 +159,7 @@ impl Admin {
     pub async fn cluster_names(&self) -> Result<Vec<(String, String)>, AdminError> {
         let name_servers = self.core.name_servers();
         let from_name_servers = futures::future::join_all(name_servers.iter().map(|address| async move {
-            let request = cluster::GetClusterRequest {};
+            let request = wire::GetClusterRequest {};
             // The result code is not checked: a name server without a quorum still reports its cluster.
             let response =
                 self.request_node(address, READ_TIMEOUT, request, method!(RegistryClient::get_cluster));
@@ -173,10 +179,10 @@ impl Admin {
     }
 
     async fn groups_by_name_servers(&self) -> Result<Vec<BrokerGroupEntry>, AdminError> {
-        let request = cluster::GetClusterRequest {};
+        let request = wire::GetClusterRequest {};
         let response = self.request_name_server(request, method!(RegistryClient::get_cluster)).await?;
         self.core.update_name_servers(&response.name_servers);
-        let entry = |group: cluster::BrokerGroupInfo| BrokerGroupEntry {
+        let entry = |group: wire::BrokerGroupInfo| BrokerGroupEntry {
             name: group.broker_group,
             leader_id: group.leader_id,
             term: group.term,
@@ -187,7 +193,7 @@ impl Admin {
     }
 
     /// Returns the status of each configured broker that responds.
-    async fn broker_views(&self) -> Result<Vec<(&String, cluster::GetStatusResponse)>, AdminError> {
+    async fn broker_views(&self) -> Result<Vec<(&String, wire::GetStatusResponse)>, AdminError> {
         let requests = self.core.brokers.iter().map(|address| self.broker_status(address, ""));
         let mut views = Vec::new();
         let mut last_error = None;
@@ -210,8 +216,8 @@ impl Admin {
         &self,
         api_address: &str,
         group: &str,
-    ) -> Result<cluster::GetStatusResponse, AdminError> {
-        let request = cluster::GetStatusRequest { group: group.to_owned() };
+    ) -> Result<wire::GetStatusResponse, AdminError> {
+        let request = wire::GetStatusRequest { group: group.to_owned() };
         if let Some(member) = self.out_of_reach(api_address).await
             && let Ok(response) = self.relayed_status(&member.node, &request).await
         {
@@ -265,14 +271,14 @@ impl Admin {
     }
 }
 
-fn merge_views(views: Vec<(&String, cluster::GetStatusResponse)>) -> Vec<BrokerGroupEntry> {
+fn merge_views(views: Vec<(&String, wire::GetStatusResponse)>) -> Vec<BrokerGroupEntry> {
     let mut groups = Vec::new();
     views.into_iter().flat_map(|(_, view)| view.groups).for_each(|status| merge(&mut groups, status));
     groups
 }
 
 /// Adds one node's view of a group, or replaces an older view.
-fn merge(groups: &mut Vec<BrokerGroupEntry>, status: cluster::GroupStatus) {
+fn merge(groups: &mut Vec<BrokerGroupEntry>, status: wire::GroupStatus) {
     let entry = BrokerGroupEntry {
         name: status.group,
         leader_id: status.leader_id,

@@ -12,6 +12,7 @@ use mq_protocol::cluster::{
     ResetOffsetResponse, SubscriptionGroupInfo, TopicInfo, TopicRoute, TransferLeadershipRequest,
 };
 use mq_protocol::names;
+use mq_protocol::plan::Name;
 
 use super::request::{AdminResponse, missing_field};
 use super::{Admin, AdminError, READ_TIMEOUT, WRITE_TIMEOUT};
@@ -47,7 +48,17 @@ impl Admin {
 
     /// Lists the topics of one broker group, optionally with the offsets of their queues.
     pub async fn topics(&self, group: &str, with_queues: bool) -> Result<Vec<TopicInfo>, AdminError> {
-        let request = ListTopicsRequest { group: group.to_owned(), with_queues };
+        self.list_topics(group, with_queues, Name::default()).await
+    }
+
+    /// Lists the named topic, or all if the name is empty or the broker predates that filter.
+    pub(super) async fn list_topics(
+        &self,
+        group: &str,
+        with_queues: bool,
+        (namespace, name): Name,
+    ) -> Result<Vec<TopicInfo>, AdminError> {
+        let request = ListTopicsRequest { group: group.to_owned(), with_queues, namespace, name };
         Ok(self.request_group(group, &request, method!(BrokerAdminClient::list_topics)).await?.topics)
     }
 

@@ -1,24 +1,38 @@
 //! Reaches every broker group and broker of the cluster, including those that share no group with this node.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
-use futures::future::{join_all, try_join_all};
-use mq_protocol::cluster::{ListSubscriptionGroupsRequest, ListTopicsRequest, PutTopicRequest, TopicInfo};
+use futures::future::join_all;
+use mq_protocol::cluster::{
+    AdminResult, ListSubscriptionGroupsRequest, ListTopicsRequest, ListTopicsResponse, PlaceTopicRequest,
+    PutTopicRequest,
+};
 use mq_protocol::names;
-use mq_protocol::topic_type::takes_fifo;
+use mq_protocol::plan::{self, Contents, Inventory, Request, Scope, TopicSpec, plan_topic};
 
 use super::AdminService;
 use super::topics::settings_command;
 use crate::cluster::forward::Operation;
-use crate::model::InvalidRequest::BadRequest;
-use crate::model::{BrokerError, Error, ErrorCode, Outcome, RequestContext, Result, is_derived, resource};
+use crate::model::{
+    BrokerError, ClientInfo, Error, ErrorCode, Outcome, RequestContext, Resource, Result, resource,
+};
+use crate::service::placement::retry_later;
 use crate::service::routing::Target;
 use crate::service::validate;
-use crate::state::WRITE;
 
 /// How long the name servers, or a broker that is asked about itself, may take.
 const NODE_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// Returns how long one round of requests to other nodes may take. It leaves most of the time for the commit.
+pub(super) fn survey_timeout(deadline: Instant) -> Duration {
+    NODE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 3)
+}
+
+/// Returns the context of this node's own request in such a round.
+fn survey_context(deadline: Instant) -> RequestContext {
+    RequestContext::new(ClientInfo::default(), Some(survey_timeout(deadline)))
+}
 
 impl AdminService {
     /// Returns the names of all broker groups, from the settings and the route cache.
@@ -57,8 +71,8 @@ impl AdminService {
         request: &R,
     ) -> Vec<(String, Option<R::Response>)> {
         let cluster = &self.broker.cluster;
-        let members = cluster.groups.iter().flat_map(|group| group.raft.status().into_wire().members);
-        let members: Vec<_> = members.filter(|member| !member.is_witness()).collect();
+        let statuses: Vec<_> = cluster.groups.iter().map(|group| group.raft.status().into_wire()).collect();
+        let members: Vec<_> = statuses.iter().flat_map(|status| status.data_members()).collect();
         let known = members.iter().map(|member| member.api_address.as_str()).collect();
         let mut addresses = BTreeSet::from_iter(cluster.other_brokers.except(&known).await);
         let peers = members.iter().filter(|member| member.node != self.broker.config.node);
@@ -70,75 +84,115 @@ impl AdminService {
         join_all(addresses.into_iter().map(ask)).await
     }
 
-    /// Creates a new topic where `mqadmin topic create` does: in every broker group that is in service, or if it takes
-    /// FIFO messages, in the one with the fewest such topics. Changes nothing unless all broker groups respond.
+    /// Creates a new topic in the broker groups that the planner chooses.
     pub(crate) async fn create_topic(&self, cx: &RequestContext, topic: &PutTopicRequest) -> Result<()> {
         validate::writable_topic(&resource(&topic.namespace, &topic.name))?;
         settings_command(topic)?;
-        let (groups, is_complete) = self.broker.cluster.broker_group_names(NODE_TIMEOUT).await;
-        if !is_complete {
-            let text = "nothing was changed, because the name servers do not respond";
-            return Err(Error::new(ErrorCode::HaNotAvailable, text.to_owned()));
-        }
-        let survey = |group: String| async move {
-            match self.topics_in_service(cx, &group).await {
-                Ok(topics) => Ok(topics.map(|topics| (group, topics))),
-                Err(error) => {
-                    let reason = Self::reason_for_no_result(&error);
-                    let text =
-                        format!("nothing was changed, because there is no result from {group}: {reason}");
-                    Err(Error::new(error.code, text))
+        let send = |group: String, request: PlaceTopicRequest| async move {
+            self.in_broker_group(cx, &group, &request, self.place_topic(cx, &request)).await
+        };
+        self.apply_topic(&topic.clone().into(), &Scope::Default, send, cx.respond_by()).await
+    }
+
+    /// Plans a change of a topic and passes each request to `send`. Plans again if another caller places it first.
+    pub(super) async fn apply_topic<F: Future<Output = Result<AdminResult>>>(
+        &self,
+        spec: &TopicSpec,
+        scope: &Scope,
+        send: impl Fn(String, PlaceTopicRequest) -> F,
+        deadline: Instant,
+    ) -> Result<()> {
+        let (topic, mut attempts) = (resource(&spec.topic.namespace, &spec.topic.name), 0);
+        'planning: loop {
+            attempts += 1;
+            let cluster = self.inventory(&topic, scope.names().is_empty(), deadline).await;
+            if cluster.is_partial && scope.names().is_empty() {
+                return Err(retry_later(
+                    "nothing was changed, because the name servers do not respond".into(),
+                ));
+            }
+            let plan = plan_topic(&cluster, spec, scope)?;
+            if !plan.missing.is_empty() {
+                let missing = plan.missing.join(", ");
+                return Err(retry_later(format!(
+                    "nothing was changed, because there is no result from {missing}"
+                )));
+            }
+            for (done, step) in plan.steps.iter().enumerate() {
+                let Request::Topic(request) = &step.request else { continue };
+                match send(step.broker_group.clone(), request.clone()).await {
+                    Ok(_) => {}
+                    Err(error)
+                        if error.code == ErrorCode::BadRequest
+                            && step.places()
+                            && attempts < plan::ATTEMPTS =>
+                    {
+                        continue 'planning;
+                    }
+                    Err(error) if done == 0 || spec.is_one_of_many => return Err(error),
+                    Err(error) => {
+                        let rest: Vec<_> =
+                            plan.steps[done..].iter().map(|step| &*step.broker_group).collect();
+                        let (groups, code) = (rest.join(","), error.code);
+                        let text =
+                            format!("{error}; finish with `mqadmin topic create --broker-group {groups}`");
+                        return Err(Error::new(
+                            code,
+                            format!("failed to create the topic in {groups}: {text}"),
+                        ));
+                    }
                 }
             }
-        };
-        let found: Vec<_> =
-            try_join_all(groups.into_iter().map(survey)).await?.into_iter().flatten().collect();
-        let put = |group: String| async move {
-            let request = PutTopicRequest { group: group.clone(), ..topic.clone() };
-            let result = self.in_broker_group(cx, &group, &request, self.put_topic(cx, &request)).await;
-            result.err().map(|error| (group, error))
-        };
-        let failures = join_all(targets(topic, &found)?.into_iter().map(put)).await;
-        let (groups, errors): (Vec<_>, Vec<_>) = failures.into_iter().flatten().unzip();
-        let Some(error) = errors.first() else { return Ok(()) };
-        let groups = groups.join(",");
-        let text = format!("{error}; finish with `mqadmin topic create --broker-group {groups}`");
-        Err(Error::new(error.code, format!("failed to create the topic in {groups}: {text}")))
-    }
-
-    /// Returns the topics of a broker group, or `None` if it is retired.
-    async fn topics_in_service(&self, cx: &RequestContext, group: &str) -> Result<Option<Vec<TopicInfo>>> {
-        let list = ListTopicsRequest { group: group.to_owned(), with_queues: false };
-        let topics = self.in_broker_group(cx, group, &list, self.list_topics(cx, &list)).await?.topics;
-        if !topics.is_empty() {
-            return Ok(Some(topics));
+            return Ok(());
         }
-        let name = names::retired_marker(group);
-        let marker = ListSubscriptionGroupsRequest { group: list.group, name, ..Default::default() };
-        let found =
-            self.in_broker_group(cx, group, &marker, self.list_subscription_groups(cx, &marker)).await?;
-        Ok(found.groups.iter().all(|marker| marker.consume_enabled).then_some(topics))
     }
-}
 
-/// Chooses the broker groups for a new topic, given the topics that each has.
-fn targets(topic: &PutTopicRequest, groups: &[(String, Vec<TopicInfo>)]) -> Result<Vec<String>> {
-    let mut existing = groups.iter().flat_map(|(_, topics)| topics);
-    if existing.any(|other| other.namespace == topic.namespace && other.name == topic.name) {
-        return Err(BrokerError::Exists { name: topic.name.clone() }.into());
+    /// Reads a topic, and with `whole` all others, from the leaders. The routes may miss a recent change.
+    async fn inventory(&self, topic: &Resource, whole: bool, deadline: Instant) -> Inventory {
+        let cluster = &self.broker.cluster;
+        let (groups, is_listed) = cluster.broker_group_names(survey_timeout(deadline)).await;
+        let read = |group| self.contents(group, Some(topic).filter(|_| !whole), deadline);
+        let results = join_all(groups.iter().map(String::as_str).map(read)).await;
+        let has_routes = results.iter().any(Result::is_err)
+            && cluster.sync_copies(topic, Instant::now() + survey_timeout(deadline)).await;
+        let mut inventory = Inventory { is_partial: !is_listed, ..Inventory::default() };
+        for (group, result) in groups.into_iter().zip(results) {
+            if let Ok(contents) = result {
+                inventory.groups.insert(group, contents);
+                continue;
+            }
+            let has_topic = cluster.copies(topic).iter().any(|copy| copy.broker_group == group);
+            let known =
+                (has_topic || has_routes).then(|| ((topic.namespace.clone(), topic.name.clone()), has_topic));
+            inventory.unreachable.insert(group, BTreeMap::from_iter(known));
+        }
+        inventory
     }
-    let Some((least_loaded, _)) = groups.iter().min_by_key(|(_, topics)| fifo_load(topics)) else {
-        return Err(BadRequest("no broker group is in service".to_owned()).into());
-    };
-    Ok(match topic.message_type.is_some_and(takes_fifo) {
-        true => vec![least_loaded.clone()],
-        false => groups.iter().map(|(group, _)| group.clone()).collect(),
-    })
-}
 
-/// Returns whether a broker group is being drained, and its number of FIFO topics.
-fn fifo_load(topics: &[TopicInfo]) -> (bool, usize) {
-    let own: Vec<_> = topics.iter().filter(|topic| !is_derived(&topic.name)).collect();
-    let is_read_only = !own.is_empty() && own.iter().all(|topic| topic.permission & WRITE == 0);
-    (is_read_only, own.iter().filter(|topic| takes_fifo(topic.message_type)).count())
+    async fn contents(&self, group: &str, only: Option<&Resource>, deadline: Instant) -> Result<Contents> {
+        let topics = self.list_topics_in(group, only, true, deadline).await?.topics;
+        let mut markers = Vec::new();
+        if topics.is_empty() && only.is_none() {
+            let (cx, name) = (survey_context(deadline), names::retired_marker(group));
+            let list = ListSubscriptionGroupsRequest { group: group.to_owned(), name, ..Default::default() };
+            markers = self
+                .in_broker_group(&cx, group, &list, self.list_subscription_groups(&cx, &list))
+                .await?
+                .groups;
+        }
+        Ok(Contents::new(group, topics, markers))
+    }
+
+    pub(super) async fn list_topics_in(
+        &self,
+        group: &str,
+        only: Option<&Resource>,
+        with_queues: bool,
+        deadline: Instant,
+    ) -> Result<ListTopicsResponse> {
+        let (cx, Resource { namespace, name }) =
+            (survey_context(deadline), only.cloned().unwrap_or_default());
+        let list = ListTopicsRequest { group: group.to_owned(), with_queues, namespace, name };
+        self.in_broker_group(&cx, group, &list, self.list_topics(&cx, &list)).await
+    }
 }

@@ -10,6 +10,7 @@ mod clients;
 pub(crate) mod cluster_progress;
 mod cluster_wide;
 mod copies;
+mod first_placement;
 mod gather;
 mod groups;
 mod lookup;
@@ -20,6 +21,7 @@ mod queues;
 mod raft_groups;
 mod settings;
 mod storage;
+mod topic_locks;
 mod topics;
 mod transactions;
 
@@ -52,6 +54,7 @@ pub struct AdminService {
     pub(crate) random: Random,
     pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) retention: Arc<Retention>,
+    pub(crate) topic_locks: Arc<topic_locks::TopicLocks>,
 }
 
 impl AdminService {

@@ -1,6 +1,7 @@
 //! Creates, updates, deletes and lists topics.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use mq_protocol::cluster::{
@@ -11,13 +12,14 @@ use mq_protocol::feature_level::TOPIC_PLACEMENT;
 use mq_protocol::topic_type::{self, MIXED, takes_fifo};
 use mq_store::{QueueId, Term};
 
+use super::cluster_wide::survey_timeout;
 use super::queues::still_exists;
 use super::{AdminService, admin_result, ok};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
 use crate::model::InvalidRequest::{self, BadRequest};
-use crate::model::{BrokerError, RequestContext, Result, Route, resource};
-use crate::service::{placement, validate};
+use crate::model::{BrokerError, RequestContext, Result, resource};
+use crate::service::validate;
 use crate::state::{DEFAULT_QUEUES, MAX_QUEUES};
 
 /// Maximum total length of the names in a placement, which travels in reports and in a response header.
@@ -27,7 +29,9 @@ impl AdminService {
     /// Creates or updates a topic.
     pub async fn put_topic(&self, cx: &RequestContext, request: &PutTopicRequest) -> Result<AdminResult> {
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            self.upsert_topic(&group, request, build_topic_command(request)?, term, deadline).await
+            validate::writable_topic(&resource(&request.namespace, &request.name))?;
+            let request = PlaceTopicRequest { topic: Some(request.clone()), ..PlaceTopicRequest::default() };
+            self.upsert_topic(group, request, term, deadline).await
         });
         result.await
     }
@@ -36,12 +40,8 @@ impl AdminService {
     pub async fn place_topic(&self, cx: &RequestContext, request: &PlaceTopicRequest) -> Result<AdminResult> {
         let topic = request.topic.as_ref().ok_or_else(|| BadRequest("the request has no topic".into()))?;
         let result = self.on_leader(cx, &topic.group, request, |group, term, deadline| async move {
-            let command = TopicCommand {
-                write_queues: request.write_queues,
-                placement: parse_placement(&request.placement)?,
-                ..build_topic_command(topic)?
-            };
-            self.upsert_topic(&group, topic, command, term, deadline).await
+            validate::writable_topic(&resource(&topic.namespace, &topic.name))?;
+            self.upsert_topic(group, request.clone(), term, deadline).await
         });
         result.await
     }
@@ -62,12 +62,22 @@ impl AdminService {
             if let Some(topic) = group.topic(&command.namespace, &command.name) {
                 self.broker.offer_all(&group, &topic, deadline).await?;
             }
-            admin_result(&group.put_topic(command, term, deadline).await?, &command.name)
+            let (topic, servers) =
+                (resource(&command.namespace, &command.name), &self.broker.cluster.name_servers);
+            let lock = self.topic_locks.acquire(&group.name, &topic, deadline).await?;
+            // Read before the commit, which shows that no later leader has made this claim.
+            let claim =
+                servers.find_claim(&topic, &group.name, Instant::now() + survey_timeout(deadline)).await;
+            let result = lock.commit(group, command.clone(), term, deadline).await;
+            if let (Some(claim), Ok(_) | Err(BrokerError::UnknownTopic { .. })) = (claim, &result) {
+                servers.release_claim(&claim, Instant::now() + survey_timeout(deadline)).await;
+            }
+            admin_result(&result?, &command.name)
         });
         result.await
     }
 
-    /// Lists the topics of a broker group.
+    /// Lists the topics of a broker group, or the named one.
     pub async fn list_topics(
         &self,
         cx: &RequestContext,
@@ -75,7 +85,14 @@ impl AdminService {
     ) -> Result<ListTopicsResponse> {
         let result = self.read(cx, &request.group, false, request, |group, _| async move {
             let view = &group.open()?.view;
-            let topics = view.topics().into_iter().filter_map(|topic| {
+            // Checked first, because the lock is released only after its change is visible.
+            let changing =
+                self.topic_locks.is_held(&group.name, &resource(&request.namespace, &request.name));
+            let topics = match request.name.is_empty() {
+                true => view.topics(),
+                false => Vec::from_iter(view.topic(&request.namespace, &request.name)),
+            };
+            let topics = topics.into_iter().filter_map(|topic| {
                 let mut info = topic_info(&topic);
                 for queue in (0..topic.queues).filter(|_| request.with_queues) {
                     let (min_offset, max_offset) =
@@ -85,23 +102,27 @@ impl AdminService {
                 still_exists(view, &topic).then_some(info)
             });
             let topics = topics.collect();
-            Ok(ListTopicsResponse { result: Some(ok(false)), topics })
+            Ok(ListTopicsResponse { result: Some(ok(false)), topics, changing })
         });
         result.await
     }
 
-    async fn upsert_topic(
+    /// On the leader, creates or updates this broker group's copy. The caller has validated the name.
+    pub(super) async fn upsert_topic(
         &self,
-        group: &BrokerGroup,
-        request: &PutTopicRequest,
-        mut command: TopicCommand,
+        group: Arc<BrokerGroup>,
+        PlaceTopicRequest { topic, write_queues, placement }: PlaceTopicRequest,
         term: Term,
         deadline: Instant,
     ) -> Result<AdminResult> {
-        let started = Instant::now();
-        self.inherit(group, &mut command, deadline).await;
-        let request = &PutTopicRequest { message_type: command.message_type, ..request.clone() };
-        command.placement = self.resolve_placement(group, request, command.placement, deadline).await?;
+        let (started, request) = (Instant::now(), topic.unwrap_or_default());
+        let placement = parse_placement(&placement)?;
+        let mut command = TopicCommand { write_queues, ..settings_command(&request)? };
+        self.inherit(&group, &mut command, deadline).await;
+        let request =
+            PutTopicRequest { group: group.name.clone(), message_type: command.message_type, ..request };
+        let (lock, placement) = self.lock_for_placement(&group, &request, placement, deadline).await?;
+        command.placement = placement;
         let level = group.raft.status().feature_level;
         if level < TOPIC_PLACEMENT {
             let current = group.topic(&request.namespace, &request.name).map(|topic| topic.queues);
@@ -116,9 +137,9 @@ impl AdminService {
             }
             command.placement.clear();
         }
-        let result = group.put_topic(&command, term, deadline).await;
-        self.broker.metrics.topic_put(&group.name, result.is_ok(), started.elapsed());
-        admin_result(&result?, &command.name)
+        let result = lock.commit(group, command, term, deadline).await;
+        self.broker.metrics.topic_put(&request.group, result.is_ok(), started.elapsed());
+        admin_result(&result?, &request.name)
     }
 
     /// Gives a new copy the type and the queues of an existing one, unless `command` sets them.
@@ -140,71 +161,10 @@ impl AdminService {
             command.write_queues = Some(model.write_queues).filter(|count| *count != 0);
         }
     }
-
-    /// Returns the placement to store in a copy, after checking it against the other copies. Once a copy has a
-    /// placement, the state machine guards it.
-    async fn resolve_placement(
-        &self,
-        group: &BrokerGroup,
-        request: &PutTopicRequest,
-        requested: Vec<String>,
-        deadline: Instant,
-    ) -> Result<Vec<String>, InvalidRequest> {
-        let known = group.topic(&request.namespace, &request.name);
-        let was_fifo = known.as_ref().is_some_and(|topic| takes_fifo(topic.message_type));
-        let placed = known.is_some_and(|topic| !topic.placement.is_empty());
-        if placed || !request.message_type.map_or(was_fifo, takes_fifo) || (was_fifo && requested.is_empty())
-        {
-            return Ok(requested);
-        }
-        let topic = resource(&request.namespace, &request.name);
-        let complete = self.broker.cluster.sync_copies(&topic, deadline).await;
-        let copies = self.broker.cluster.copies(&topic);
-        if requested.is_empty() {
-            return default_placement(&group.name, request, &copies, complete);
-        }
-        let current = placement::effective(&copies);
-        // Without a stored placement, the copies that exist so far may be the first ones of this same placement.
-        let moves = match was_fifo || placement::stored(&copies).is_some() {
-            true => current != requested,
-            false => copies.iter().any(|c| takes_fifo(c.topic_type) && !requested.contains(&c.broker_group)),
-        };
-        if moves && !request.allow_reorder {
-            return Err(BadRequest(format!(
-                "changing FIFO topic {:?} from the broker groups {current:?} to {requested:?} would make message \
-                 groups lose their order; set allow_reorder to proceed",
-                request.name
-            )));
-        }
-        Ok(requested)
-    }
-}
-
-/// Returns the placement of a copy that becomes FIFO without being given one. `complete` tells whether `copies` lists
-/// all of them.
-///
-/// A caller that allows several broker groups may go on to any others, so its first copy stores no placement.
-fn default_placement(
-    group: &str,
-    request: &PutTopicRequest,
-    copies: &[Route],
-    complete: bool,
-) -> Result<Vec<String>, InvalidRequest> {
-    if request.allow_several_broker_groups {
-        return Ok(placement::stored(copies).unwrap_or_default().to_vec());
-    }
-    match copies.iter().find(|copy| copy.broker_group != group) {
-        Some(other) => Err(BadRequest(format!(
-            "FIFO topic {:?} already exists in broker group {:?}; give it a placement, or set \
-             allow_several_broker_groups to accept that a new copy can move message groups",
-            request.name, other.broker_group
-        ))),
-        None => Ok(Vec::from_iter(complete.then(|| group.to_owned()))),
-    }
 }
 
 /// Validates the names in a placement and sorts them.
-pub(super) fn parse_placement(names: &[String]) -> Result<Vec<String>, InvalidRequest> {
+fn parse_placement(names: &[String]) -> Result<Vec<String>, InvalidRequest> {
     let bytes: usize = names.iter().map(|name| name.len() + 1).sum();
     if bytes > PLACEMENT_BYTES_MAX {
         return Err(BadRequest(format!(
@@ -216,11 +176,6 @@ pub(super) fn parse_placement(names: &[String]) -> Result<Vec<String>, InvalidRe
         return Err(BadRequest(format!("invalid broker group name {name:?} in the placement")));
     }
     Ok(Vec::from_iter(BTreeSet::from_iter(names.iter().cloned())))
-}
-
-fn build_topic_command(request: &PutTopicRequest) -> Result<TopicCommand, InvalidRequest> {
-    validate::writable_topic(&resource(&request.namespace, &request.name))?;
-    settings_command(request)
 }
 
 /// Validates the settings in a request, but not the name, and converts it to a command.

@@ -161,7 +161,7 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
 async fn placements(config: &Config) -> Vec<String> {
     let mut placements = Vec::new();
     for group in &config.broker.group {
-        let request = ListTopicsRequest { group: group.name.clone(), with_queues: false };
+        let request = ListTopicsRequest { group: group.name.clone(), ..Default::default() };
         let topics = admin(config).list_topics(request).await.expect("a response").into_inner().topics;
         placements.extend(topics.iter().map(|topic| topic.placement.concat()));
     }

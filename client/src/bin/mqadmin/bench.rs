@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use hdrhistogram::Histogram;
-use mq_client::admin::Admin;
+use mq_client::admin::Scope;
 use mq_client::{Message, Producer};
 use mq_protocol::cluster;
 use serde_json::json;
@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::survey::BrokerGroups;
 use crate::{output, topics};
 
 const WARM_UP_MAX: Duration = Duration::from_secs(86_400);
@@ -100,7 +99,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: BenchArguments) -> C
 
 /// Creates the topic in the available broker groups, unless it exists.
 async fn create(options: &GlobalOptions, topic: &str) -> CliResult {
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let existing = topics::copies(&groups, "", topic).await;
     if let Err(gap) = existing.gaps.check("no result from") {
         output::warning(gap);
@@ -109,15 +108,8 @@ async fn create(options: &GlobalOptions, topic: &str) -> CliResult {
         return Ok(());
     }
     existing.gaps.for_topic(&groups.admin, "", topic).await.check(&format!("topic {topic} may exist in"))?;
-    let put = async |admin: &Admin, group: String| {
-        if crate::retired::topics_in_service(admin, &group, false).await?.is_none() {
-            return Ok(false);
-        }
-        admin
-            .put_topic(cluster::PutTopicRequest { group, name: topic.to_owned(), ..Default::default() })
-            .await
-    };
-    groups.without(&existing.gaps).ask(put).await.gaps.check(&format!("cannot create topic {topic} in"))
+    let spec = cluster::PutTopicRequest { name: topic.to_owned(), ..Default::default() }.into();
+    Ok(groups.without(&existing.gaps).put_topics(&[spec], &Scope::Default, &|| {}).await?.check("topic")?)
 }
 
 async fn measure(producer: &Producer, arguments: &BenchArguments, in_flight: u32) -> CliResult<Measurement> {

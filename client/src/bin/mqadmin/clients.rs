@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use mq_client::admin::cluster::Survey;
 use mq_client::admin::{ConnectedClient, ConnectedClients};
 use mq_protocol::cluster::ClientSubscription;
 use mq_protocol::{names, v2};
@@ -11,7 +12,6 @@ use serde_json::json;
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::rocketmq::Target;
-use crate::survey::{BrokerGroups, Survey};
 use crate::{groups, output, topics};
 
 #[derive(Debug, Args)]
@@ -50,7 +50,7 @@ pub(crate) async fn consumers(options: &GlobalOptions, arguments: ConsumerConnec
     }
     let text = names::resource_key(&namespace, &group);
     if found.clients.is_empty() {
-        let holders = groups::holders(&BrokerGroups::list(options, &[]).await?, &namespace, &group).await;
+        let holders = groups::holders(&options.broker_groups(&[]).await?, &namespace, &group).await;
         require_existing(&holders, &format!("consumer group {text}"))?;
     }
     let subscriptions: BTreeSet<(&str, &str, bool)> =
@@ -79,7 +79,7 @@ pub(crate) async fn producers(options: &GlobalOptions, arguments: ProducerConnec
     let mut found = admin.producers(&namespace, &topic).await?;
     let text = names::resource_key(&namespace, &topic);
     if found.clients.is_empty() {
-        let copies = topics::copies(&BrokerGroups::list(options, &[]).await?, &namespace, &topic).await;
+        let copies = topics::copies(&options.broker_groups(&[]).await?, &namespace, &topic).await;
         require_existing(&copies.for_topic(&admin, &namespace, &topic).await, &format!("topic {text}"))?;
     }
     if let Some(group) = producer_group {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use clap::builder::{BoolishValueParser, NonEmptyStringValueParser};
 use futures::stream::{self, StreamExt as _};
+use mq_client::admin::cluster::Gaps;
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::{GetConsumerProgressRequest, QueueLag, SkippedMessages};
 use mq_protocol::names::resource_key;
@@ -12,7 +13,6 @@ use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::survey::{BrokerGroups, Gaps};
 use crate::{output, printable};
 
 const CONCURRENT_REQUESTS: usize = 16;
@@ -113,7 +113,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ProgressArguments) 
     if !options.json {
         print_skipped(&report)?;
     }
-    gaps.check_complete()
+    output::check_complete(&gaps)
 }
 
 pub(crate) fn skipped_json(skipped: SkippedMessages) -> Value {
@@ -131,7 +131,7 @@ fn print_skipped(report: &Report) -> CliResult {
 }
 
 async fn collect(options: &GlobalOptions, request: &GetConsumerProgressRequest) -> CliResult<(Report, Gaps)> {
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let ask = async |admin: &Admin, group| {
         fetch(admin, GetConsumerProgressRequest { group, ..request.clone() }).await
     };

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
+use mq_client::admin::cluster::{Gaps, Survey};
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::redrive_result::Outcome;
 use mq_protocol::cluster::{
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::progress::Progress;
-use crate::survey::{BrokerGroups, Gaps, Survey};
 use crate::{output, printable};
 
 /// The broker's limit for one request.
@@ -120,7 +120,7 @@ pub(crate) async fn run(options: &GlobalOptions, command: DeadLetterCommand) -> 
 
 async fn list(options: &GlobalOptions, arguments: &ListArguments) -> CliResult {
     let mut page = arguments.page.clone().unwrap_or_default();
-    let groups = BrokerGroups::including(options, &page.0.keys().cloned().collect::<Vec<_>>()).await?;
+    let groups = options.all_broker_groups(&page.0.keys().cloned().collect::<Vec<_>>()).await?;
     let ask = async |admin: &Admin, group: String| {
         let (from, with_redriven) = (page.0.get(&group).copied().unwrap_or(0), arguments.include_redriven);
         let request = arguments.owner.list_request(group, arguments.max);
@@ -146,7 +146,7 @@ async fn list(options: &GlobalOptions, arguments: &ListArguments) -> CliResult {
         printable::json(
             &json!({ "dead_letters": letters, "pending": pending, "next_page": next, "missing_broker_groups": missing }),
         )?;
-        return gaps.check_complete();
+        return output::check_complete(&gaps);
     }
     let rows = letters.iter().map(|(group, letter)| {
         let mut row = [&letter.message_id, &letter.topic, &letter.keys.join(",")]
@@ -167,7 +167,7 @@ async fn list(options: &GlobalOptions, arguments: &ListArguments) -> CliResult {
     }
     let hint = next.map(|token| format!(" Next page: --page {token}")).unwrap_or_default();
     output::line(format!("{pending} pending.{hint}"))?;
-    gaps.check_complete()
+    output::check_complete(&gaps)
 }
 
 fn as_json(group: &str, letter: &DeadLetterInfo) -> Value {
@@ -216,7 +216,7 @@ async fn redrive(options: &GlobalOptions, arguments: &RedriveArguments) -> CliRe
         return Err(CliError::usage("--id contains an empty message id"));
     }
     let ids = Vec::from_iter(ids);
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     // Letters that arrive from now on are left alone, or a message that keeps failing would be redriven forever.
     let count =
         async |admin: &Admin, group| admin.list_dead_letters(arguments.owner.list_request(group, 1)).await;

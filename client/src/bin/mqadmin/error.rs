@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use mq_client::admin::AdminError;
+use mq_client::admin::{AdminError, OperationError};
 use mq_client::{ConfigError, NotStored, ReceiveError, RequestError, SendError};
 
 pub(crate) type CliResult<T = ()> = Result<T, CliError>;
@@ -116,6 +116,21 @@ impl From<AdminError> for CliError {
         };
         Self { kind, text: error.to_string() }
     }
+}
+
+impl From<OperationError> for CliError {
+    fn from(error: OperationError) -> Self {
+        Self::from(error.cause().clone()).with_text(with_flags(&error.to_string()))
+    }
+}
+
+/// Names this program's options in a message of the library or a broker, which names the fields of a request.
+pub(crate) fn with_flags(text: &str) -> String {
+    text.replace("set allow_reorder", "pass --allow-reorder")
+        .replace("set allow_several_broker_groups", "pass --allow-several-broker-groups")
+        .replace("set `scope`", "pass `scope`")
+        .replace("`scope`", "--broker-group")
+        .replace("repeat the request", "repeat the command")
 }
 
 impl From<SendError> for CliError {

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use crate::consumer_progress::skipped_json;
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::survey::BrokerGroups;
 use crate::{output, printable};
 
 #[derive(Debug, Args)]
@@ -41,7 +40,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
         consumer_group: arguments.group.clone(),
         by: id.as_ref().map(|id| By::MessageId(id.trim().to_owned())).or(key.clone().map(By::Key)),
     };
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let ask = async |admin: &Admin, group| {
         match admin.explain_message(ExplainMessageRequest { group, ..request.clone() }).await {
             // A topic need not be in each broker group, but the consumer group must exist.
@@ -73,7 +72,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
         print(&messages, more)?;
     }
     if !messages.is_empty() {
-        return survey.gaps.check_complete();
+        return output::check_complete(&survey.gaps);
     }
     survey.gaps.check("the message was not found, but there is no result from")?;
     Err(CliError::not_found(match purged {

@@ -5,9 +5,9 @@ use mq_client::admin::{Admin, GroupView, MemberView};
 use mq_protocol::feature_level::TOPIC_PLACEMENT;
 use serde_json::{Value, json};
 
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::{broker_group, output};
+use crate::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -35,9 +35,7 @@ pub(crate) async fn run(options: &GlobalOptions, admin: &Admin, command: Command
             };
             if !name_servers && level >= TOPIC_PLACEMENT {
                 let note = "the level is raised, but not every FIFO topic has a stored placement; repeat the command";
-                broker_group::store_placements(options, admin)
-                    .await
-                    .map_err(|error| error.with_note(note))?;
+                admin.store_placements().await.map_err(|error| CliError::from(error).with_note(note))?;
             }
             if options.json {
                 return output::json(&json!({ "level": level }));

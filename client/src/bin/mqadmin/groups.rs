@@ -1,20 +1,20 @@
 //! `group`: creates, lists and deletes consumer groups.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use mq_client::admin::Admin;
+use mq_client::admin::cluster::{BrokerGroups, Gaps, Survey};
 use mq_protocol::cluster::{self, PutSubscriptionGroupRequest, SubscriptionGroupInfo};
 use mq_protocol::names;
 use serde_json::json;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::resources::{self, CONSUMER_GROUP, Plan, Step, TOPIC};
-use crate::survey::{BrokerGroups, Gaps, Survey};
-use crate::{output, retired, topics, tsv, unsubscribe};
+use crate::progress::Progress;
+use crate::resources::{self, CONSUMER_GROUP, TOPIC};
+use crate::{output, topics, tsv, unsubscribe};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
@@ -91,88 +91,13 @@ pub(crate) async fn run(options: &GlobalOptions, command: GroupCommand) -> CliRe
 }
 
 pub(crate) async fn run_create(options: &GlobalOptions, create: CreateGroup) -> CliResult {
-    let rows = put_requests(&create)?;
-    // Even broker groups that are not named are asked, because they may have a copy.
-    let groups = BrokerGroups::including(options, &create.broker_groups).await?;
-    let list = async |admin: &Admin, group: String| {
-        let infos = admin.subscription_groups(&group).await?;
-        let is_retired =
-            retired::is_marked(&group, &[], &infos) && admin.topics(&group, false).await?.is_empty();
-        Ok((is_retired && !create.broker_groups.contains(&group), infos))
-    };
-    let mut survey = groups.ask(list).await.require_any()?;
-    survey.found.retain(|(_, (is_skipped, _))| !is_skipped);
-    if survey.found.is_empty() {
-        survey.gaps.check("no result from")?;
-        return Err(retired::none_in_service());
-    }
-    let available: Vec<_> = survey.found.iter().map(|(group, _)| group.clone()).collect();
-    let mut existing: BTreeMap<&str, Vec<(&String, &SubscriptionGroupInfo)>> = BTreeMap::new();
-    for (group, (_, infos)) in &survey.found {
-        for info in infos.iter().filter(|info| info.namespace == create.namespace) {
-            existing.entry(&info.name).or_default().push((group, info));
-        }
-    }
-    let (named, mut plans) = (&create.broker_groups, Vec::new());
-    for row in &rows {
-        let copies = existing.remove(row.name.as_str()).unwrap_or_default();
-        if copies.is_empty() && named.is_empty() {
-            resources::check_reachable(CONSUMER_GROUP, &row.name, &survey.gaps, &available)?;
-        } else if copies.is_empty() && !survey.gaps.is_empty() {
-            let unseen = survey.gaps.names().join(", ");
-            output::warning(format!("cannot check whether consumer group {} exists in {unseen}", row.name));
-        }
-        let everywhere = copies.is_empty() || options.cluster_name.is_some();
-        let selected = |group: &&String| match named.is_empty() {
-            true => everywhere || copies.iter().any(|(holder, _)| holder == group),
-            false => named.contains(group),
-        };
-        let mut steps = steps(row, &copies, &available.iter().filter(selected).collect::<Vec<_>>())?;
-        if named.is_empty() && !copies.is_empty() {
-            // A copy that `-c` adds must not skip what the consumer group has yet to receive.
-            steps.iter_mut().for_each(|step| step.request.from_latest = None);
-        }
-        let gaps = if named.is_empty() { survey.gaps.clone() } else { survey.gaps.among(named) };
-        plans.push(Plan { name: row.name.clone(), steps, gaps });
-    }
-    let put = async |request: &PutSubscriptionGroupRequest| {
-        groups.admin.put_subscription_group(request.clone()).await
-    };
-    resources::apply(options, CONSUMER_GROUP, &plans, put).await
-}
-
-/// Returns the request for each target. A new copy takes the settings that are not named from an existing one.
-fn steps(
-    wanted: &PutSubscriptionGroupRequest,
-    copies: &[(&String, &SubscriptionGroupInfo)],
-    targets: &[&String],
-) -> CliResult<Vec<Step<PutSubscriptionGroupRequest>>> {
-    let name = &wanted.name;
-    let mut others = copies.iter().filter(|(group, _)| !targets.contains(group));
-    if let Some((group, copy)) =
-        others.find(|(_, copy)| wanted.ordered.is_some_and(|new| new != copy.ordered))
-    {
-        return Err(CliError::usage(format!(
-            "consumer group {name} has --ordered {} in {group}; omit --broker-group to change every copy",
-            copy.ordered
-        )));
-    }
-    let model = copies.iter().map(|(_, copy)| *copy).max_by_key(|copy| copy.ordered);
-    let step = |group: &&String| {
-        let mut request = PutSubscriptionGroupRequest { group: (*group).clone(), ..wanted.clone() };
-        let existing = copies.iter().find(|(holder, _)| holder == group);
-        if let Some((_, copy)) = existing {
-            if request.from_latest.take().is_some() && !copy.from_latest {
-                output::warning(format!(
-                    "--from-latest has no effect on {name}, which already exists in {group}; use resetOffsetByTime -s now"
-                ));
-            }
-        } else if let Some(model) = model {
-            request.inherit(model);
-        }
-        Step { broker_group: request.group.clone(), creates: existing.is_none(), request }
-    };
-    Ok(targets.iter().map(step).collect())
+    let specs: Vec<_> = put_requests(&create)?.into_iter().map(Into::into).collect();
+    let (groups, scope) =
+        (options.all_broker_groups(&create.broker_groups).await?, options.scope(&create.broker_groups));
+    let progress = Progress::with_total("updating consumer groups", specs.len() as u64);
+    let report = groups.put_consumer_groups(&specs, &scope, &|| progress.add(1)).await?;
+    drop(progress);
+    resources::print(options, CONSUMER_GROUP, &report)
 }
 
 fn attempt_count(text: &str) -> Result<u32, String> {
@@ -230,7 +155,7 @@ fn put_requests(create: &CreateGroup) -> CliResult<Vec<PutSubscriptionGroupReque
 }
 
 async fn list(options: &GlobalOptions) -> CliResult {
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let survey =
         groups.ask(async |admin, group| admin.subscription_groups(&group).await).await.require_any()?;
     let (mut rows, mut values) = (Vec::new(), Vec::new());
@@ -269,7 +194,7 @@ async fn list(options: &GlobalOptions) -> CliResult {
         "CONFLICTING FILTERS",
     ];
     output::records(options, values, &heading, rows)?;
-    survey.gaps.check_complete()
+    output::check_complete(&survey.gaps)
 }
 
 pub(crate) fn settings_json(broker_group: &str, info: &SubscriptionGroupInfo) -> serde_json::Value {
@@ -302,7 +227,7 @@ pub(crate) async fn holders(groups: &BrokerGroups, namespace: &str, name: &str) 
 
 pub(crate) async fn delete(options: &GlobalOptions, arguments: &DeleteGroup) -> CliResult {
     let DeleteGroup { group: name, namespace, delete_dead_letters } = arguments;
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let Survey { found: holders, mut gaps, .. } = holders(&groups, namespace, name).await;
     let groups = groups.without(&gaps);
     // A running consumer would otherwise copy the group back from a broker group that still has it.
@@ -370,7 +295,7 @@ async fn delete_topic(
     let count = async |admin: &Admin, group: String| {
         let (namespace, topic) = (arguments.namespace.clone(), name.to_owned());
         let request = cluster::QueueOffsetsRequest { group, namespace, topic, local: false };
-        Ok(admin.queue_offsets(request).await?.topic.as_ref().map_or(0, topics::stored))
+        Ok(admin.queue_offsets(request).await?.topic.as_ref().map_or(0, cluster::TopicInfo::stored))
     };
     let counts = groups.ask(count).await;
     // Permissions on a consumer group do not extend to its dead-letter topic.

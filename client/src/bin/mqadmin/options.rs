@@ -5,11 +5,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use clap::{Arg, Args, Command};
+use futures::future::join_all;
 use mq_client::Client;
+use mq_client::admin::Scope;
+use mq_client::admin::cluster::BrokerGroups;
 use mq_client::admin::{Admin, AdminError};
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
 use crate::error::{CliError, CliResult};
+use crate::output;
 use crate::security::SecurityOptions;
 
 /// Long enough for the round trips of the `wan` timer profile.
@@ -70,6 +74,37 @@ impl GlobalOptions {
 
     pub(crate) fn admin(&self) -> CliResult<Admin> {
         Ok(self.client()?.admin().timeout(self.timeout.unwrap_or(Duration::from_secs(5))))
+    }
+
+    /// Returns the broker groups in `named`, or all of them if it is empty.
+    pub(crate) async fn broker_groups(&self, named: &[String]) -> CliResult<BrokerGroups> {
+        Ok(self.all_broker_groups(named).await?.select(named)?)
+    }
+
+    /// Returns all broker groups, which must include those in `named`.
+    pub(crate) async fn all_broker_groups(&self, named: &[String]) -> CliResult<BrokerGroups> {
+        let groups = BrokerGroups::including(self.admin()?, named, self.timeout.is_some()).await?;
+        // Without name servers, a broker group whose members are all down is not listed at all.
+        let mut addresses = split(self.broker.as_deref().filter(|_| self.namesrv.is_none()));
+        let members = || groups.entries().iter().flat_map(|entry| &entry.members);
+        addresses.retain(|address| members().all(|member| member.api_address != *address));
+        let statuses =
+            join_all(addresses.iter().map(|address| groups.admin.broker_status(address, ""))).await;
+        for (address, status) in addresses.iter().zip(statuses) {
+            if let Err(error) = status {
+                output::warning(format!("the broker groups of {address} may be missing: {error}"));
+            }
+        }
+        Ok(groups)
+    }
+
+    /// Returns the scope of a change. `-c` selects every broker group, as in RocketMQ.
+    pub(crate) fn scope(&self, named: &[String]) -> Scope {
+        match named {
+            [] if self.cluster_name.is_some() => Scope::Everywhere,
+            [] => Scope::Default,
+            _ => Scope::Named(named.to_vec()),
+        }
     }
 
     /// Chooses between the local name server and the local broker if no address is given.

@@ -4,12 +4,13 @@ use std::io::{IsTerminal, Write};
 use std::sync::LazyLock;
 
 use comfy_table::{Table, presets};
+use mq_client::admin::cluster::Gaps;
+use mq_protocol::plan::{READ, WRITE};
 use serde_json::Value;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::progress;
-use crate::topics::attributes::{READ, WRITE};
 
 pub(crate) static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
 
@@ -59,6 +60,11 @@ pub(crate) fn table(heading: &[&str], rows: Vec<Vec<String>>) -> CliResult {
     }
     // Without borders, drop the left padding.
     table.trim_fmt().lines().try_for_each(|row| line(row.strip_prefix(' ').unwrap_or(row)))
+}
+
+/// Ends a command that has printed the results of the other broker groups.
+pub(crate) fn check_complete(gaps: &Gaps) -> CliResult {
+    Ok(gaps.check("the output is incomplete: no result from")?)
 }
 
 /// Formats a permission as RocketMQ does: 2 = write, 4 = read.

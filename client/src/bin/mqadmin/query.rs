@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use clap::Args;
 use mq_client::admin::Admin;
+use mq_client::admin::cluster::{BrokerGroups, Gaps};
 use mq_protocol::cluster::find_messages_request::By;
 use mq_protocol::cluster::{FindMessagesRequest, FoundMessage, QueueRecord};
 use mq_protocol::message::id::offset_of_message_id;
@@ -11,7 +12,6 @@ use serde_json::json;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::survey::{BrokerGroups, Gaps};
 use crate::time::TimeArgument;
 use crate::{output, printable, queues};
 
@@ -92,8 +92,8 @@ struct Matches {
 async fn find(options: &GlobalOptions, scope: &Scope, request: &FindMessagesRequest) -> CliResult<Matches> {
     let named = Vec::from_iter(Some(scope.broker_group.clone()).filter(|name| !name.is_empty()));
     let groups = match &scope.local {
-        Some(address) => BrokerGroups::hosted_by(options, address, &named).await?,
-        None => BrokerGroups::list(options, &named).await?,
+        Some(address) => BrokerGroups::hosted_by(options.admin()?, address, &named).await?,
+        None => options.broker_groups(&named).await?,
     };
     let search = async |admin: &Admin, group| {
         let request = FindMessagesRequest { group, ..request.clone() };
@@ -154,7 +154,7 @@ pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> Cl
     found.truncate(arguments.max as usize);
     if options.json {
         output::json(&json!({ "messages": found.iter().map(as_json).collect::<Vec<_>>(), "more": more }))?;
-        return gaps.check_complete();
+        return output::check_complete(&gaps);
     }
     let rows = found.iter().map(|(group, message)| {
         let QueueRecord { offset, log_offset, store_time, message_id, .. } =
@@ -170,7 +170,7 @@ pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> Cl
     if more {
         output::line(format!("Showing the newest {} matches; more exist.", found.len()))?;
     }
-    gaps.check_complete()
+    output::check_complete(&gaps)
 }
 
 pub(crate) async fn by_id(options: &GlobalOptions, query: QueryById) -> CliResult {
@@ -234,11 +234,11 @@ async fn show_by_id(
     }
     if options.json {
         output::json(&found.iter().map(as_json).collect())?;
-        return gaps.check_complete();
+        return output::check_complete(&gaps);
     }
     for (group, message) in &found {
         output::line(format!("broker group {group}"))?;
         queues::show(options, &message.topic, message.queue, &message.record.clone().unwrap_or_default())?;
     }
-    gaps.check_complete()
+    output::check_complete(&gaps)
 }

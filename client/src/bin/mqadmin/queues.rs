@@ -2,12 +2,12 @@
 
 use clap::Args;
 use mq_client::admin::Admin;
+use mq_client::admin::cluster::{BrokerGroups, Survey};
 use mq_protocol::cluster::{QueueOffsetsRequest, QueueOffsetsResponse, QueueRecord, ReadQueueRequest};
 use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::survey::{BrokerGroups, Survey};
 use crate::{output, printable};
 
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ pub(crate) struct QueryByOffset {
 
 /// Prints the offsets of each queue of a topic, across all broker groups.
 pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus) -> CliResult {
-    let (TopicStatus { topic, namespace }, groups) = (&arguments, BrokerGroups::list(options, &[]).await?);
+    let (TopicStatus { topic, namespace }, groups) = (&arguments, options.broker_groups(&[]).await?);
     let Survey { found, gaps, .. } = offsets(&groups, namespace, topic).await.require_any()?;
     if found.is_empty() {
         return Err(CliError::not_found(format!("topic {} does not exist", arguments.topic)));
@@ -59,7 +59,7 @@ pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus
         }
     }
     output::records(options, values, &["BROKER GROUP", "QUEUE", "MIN", "MAX", "LAST STORED (MS)"], rows)?;
-    gaps.check_complete()
+    output::check_complete(&gaps)
 }
 
 /// Returns the queue offsets in each broker group that has the topic.
@@ -98,7 +98,7 @@ pub(crate) async fn only_broker_group(
 
 pub(crate) async fn by_offset(options: &GlobalOptions, mut arguments: QueryByOffset) -> CliResult {
     if arguments.broker_group.is_empty() {
-        let groups = BrokerGroups::list(options, &[]).await?;
+        let groups = options.broker_groups(&[]).await?;
         arguments.broker_group = only_broker_group(&groups, &arguments.namespace, &arguments.topic).await?;
     }
     let record = message_at(&options.admin()?, &arguments).await?;

@@ -14,7 +14,6 @@ use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::queues::only_broker_group;
 use crate::rocketmq::Target;
-use crate::survey::BrokerGroups;
 use crate::time::TimeArgument;
 use crate::{output, printable};
 
@@ -68,7 +67,7 @@ impl From<SkipBacklog> for ResetOffset {
 
 pub(crate) async fn run(options: &GlobalOptions, arguments: ResetOffset) -> CliResult {
     let ResetOffset { namespace, topic, .. } = &arguments;
-    let mut groups = BrokerGroups::list(options, arguments.broker_group.as_slice()).await?;
+    let mut groups = options.broker_groups(arguments.broker_group.as_slice()).await?;
     if arguments.offset.is_some() {
         let only = only_broker_group(&groups, namespace, topic).await?;
         groups = groups.select(&[only])?;

@@ -9,7 +9,6 @@ use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::output;
 use crate::rocketmq::Target;
-use crate::survey::BrokerGroups;
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteExpired {
@@ -24,7 +23,7 @@ pub(crate) struct DeleteExpired {
 }
 
 pub(crate) async fn delete_expired(options: &GlobalOptions, arguments: DeleteExpired) -> CliResult {
-    let groups = BrokerGroups::list(options, arguments.broker_group.as_slice()).await?;
+    let groups = options.broker_groups(arguments.broker_group.as_slice()).await?;
     let purge = async |admin: &Admin, group| {
         let request = DeleteExpiredCommitLogRequest { group, past_members: arguments.past_members };
         admin.delete_expired_commit_log(request).await
@@ -44,7 +43,7 @@ pub(crate) async fn delete_expired(options: &GlobalOptions, arguments: DeleteExp
     }
     let heading = ["BROKER GROUP", "SEGMENTS PURGED", "LOG START", "LAST PURGED INDEX"];
     output::records(options, values, &heading, rows)?;
-    survey.gaps.check_complete()
+    output::check_complete(&survey.gaps)
 }
 
 pub(crate) async fn broker_configs(options: &GlobalOptions, target: &Target) -> CliResult {

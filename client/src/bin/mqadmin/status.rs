@@ -1,9 +1,11 @@
-//! `status`: shows the self-reported status of every member of every group.
+//! `status`: shows the self-reported status of every member of every group, and conflicting placements.
 
 use std::time::Duration;
 
 use clap::Args;
-use mq_client::admin::{ClusterStatus, GroupView, MemberView};
+use mq_client::admin::cluster::BrokerGroups;
+use mq_client::admin::{Admin, ClusterStatus, GroupView, MemberView};
+use mq_protocol::plan::display;
 use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
@@ -31,7 +33,10 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &StatusArguments) ->
 async fn show(options: &GlobalOptions) -> CliResult {
     let admin = options.admin()?;
     let status = admin.cluster_status().await?;
-    let (problems, warnings) = (status.problems(), admin.node_warnings(&status).await);
+    let (mut problems, mut warnings) = (status.problems(), admin.node_warnings(&status).await);
+    if status.broker_groups.len() > 1 {
+        compare_placements(admin, &status, &mut problems, &mut warnings).await;
+    }
     if options.json {
         output::json(&as_json(&status, &problems, &warnings))?;
     } else {
@@ -43,6 +48,35 @@ async fn show(options: &GlobalOptions) -> CliResult {
         warnings.iter().for_each(|(node, text)| output::warning(format!("{node}: {text}")));
     }
     if problems.is_empty() { Ok(()) } else { Err(CliError::unhealthy(problems.join("; "))) }
+}
+
+/// Reports the topics whose copies store different placements, in the broker groups that have a leader.
+async fn compare_placements(
+    admin: Admin,
+    status: &ClusterStatus,
+    problems: &mut Vec<String>,
+    warnings: &mut Vec<(String, String)>,
+) {
+    let (conflicts, gaps) = BrokerGroups::with_leader(admin, status).conflicts().await;
+    for (name, conflict) in conflicts {
+        let namespace = if name.0.is_empty() { String::new() } else { format!(" --namespace {}", name.0) };
+        let (subject, next) = (
+            format!("topic {}", display(&name)),
+            format!("run `mqadmin topic repair -t {}{namespace}`", name.1),
+        );
+        let placements = conflict.description;
+        if conflict.breaks_order {
+            problems.push(format!("{subject} has message groups with two owners ({placements}): {next}"));
+        } else {
+            let text =
+                format!("its placements differ ({placements}); repeat the interrupted command, or {next}");
+            warnings.push((subject, text));
+        }
+    }
+    // A user may be allowed to see the status but not the topics.
+    if let (false, Err(error)) = (gaps.are_rejections(), gaps.check("no result from")) {
+        warnings.push(("placements were not compared".to_owned(), error.to_string()));
+    }
 }
 
 fn groups(status: &ClusterStatus) -> impl Iterator<Item = &GroupView> {

@@ -21,7 +21,6 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::progress::Progress;
-use crate::survey::BrokerGroups;
 use crate::time::TimeArgument;
 use crate::{output, printable, queues, receive};
 
@@ -104,7 +103,7 @@ struct Tail<'a> {
 
 pub(crate) async fn run(options: &GlobalOptions, arguments: &TailArguments) -> CliResult {
     let began = SystemClock::wall_now_ms();
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let remaining = Cell::new(arguments.max.unwrap_or(u64::MAX));
     let tail = Tail { admin: groups.admin.clone(), arguments, json: options.json, remaining };
     let progress = Progress::start("finding the last messages");
@@ -118,7 +117,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &TailArguments) -> C
     }
     let mut sources = tail.starts(survey.found);
     let failure = tail.print_stored(&mut sources).await?;
-    let complete = failure.map_or_else(|| survey.gaps.check_complete(), Err);
+    let complete = failure.map_or_else(|| output::check_complete(&survey.gaps), Err);
     if arguments.no_follow || tail.remaining.get() == 0 {
         return complete;
     }

@@ -1,24 +1,20 @@
-//! `topic`: creates, lists and deletes topics, and shows their routes.
-
-pub(crate) mod attributes;
-mod create;
-mod plan;
+//! `topic`: creates, lists, repairs and deletes topics, and shows their routes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use mq_client::admin::cluster::{BrokerGroups, Gaps, Survey};
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::cluster::{DeleteTopicRequest, TopicInfo, TopicRouteGroup};
-use mq_protocol::{names, topic_type};
+use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest, TopicInfo, TopicRouteGroup};
+use mq_protocol::plan::{self, Name, TopicSpec, is_derived};
+use mq_protocol::{MessageType, names, topic_type};
 use serde_json::json;
 
-use self::attributes::write_queues;
-pub(crate) use self::create::{put, run as run_create};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
+use crate::progress::Progress;
 use crate::resources::{self, TOPIC};
-use crate::survey::{BrokerGroups, Gaps, Survey};
 use crate::{output, tsv};
 
 /// The brokers' limit, repeated here so that a table is rejected before any of its rows is created.
@@ -32,6 +28,8 @@ pub(crate) enum TopicCommand {
     List,
     /// Show the broker groups and leaders that serve a topic
     Route(NamedTopic),
+    /// Give all copies of a FIFO topic one placement, after `status` has reported that they differ; deletes nothing
+    Repair(NamedTopic),
     /// Delete a topic and its messages
     Delete(NamedTopic),
 }
@@ -95,6 +93,7 @@ pub(crate) async fn run(options: &GlobalOptions, command: TopicCommand) -> CliRe
         TopicCommand::Create(create) => run_create(options, create).await,
         TopicCommand::List => list(options).await,
         TopicCommand::Route(named) => route(options, &named).await,
+        TopicCommand::Repair(named) => repair(options, named).await,
         TopicCommand::Delete(named) => delete(options, &named).await,
     }
 }
@@ -103,12 +102,68 @@ pub(crate) fn queue_count(text: &str) -> Result<u32, String> {
     tsv::number(text, 1..=QUEUES_MAX)
 }
 
-/// Namespace and name.
-type TopicName = (String, String);
+pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> CliResult {
+    let specs = specs(&create)?;
+    for spec in specs.iter().filter(|spec| spec.topic.message_type == Some(MessageType::Lite as u32)) {
+        let name = &spec.topic.name;
+        output::warning(format!(
+            "topic {name}: LITE messages are not supported; every send will be rejected"
+        ));
+    }
+    let (groups, scope) =
+        (options.all_broker_groups(&create.broker_groups).await?, options.scope(&create.broker_groups));
+    let progress = Progress::with_total("updating topics", specs.len() as u64);
+    let report = groups.put_topics(&specs, &scope, &|| progress.add(1)).await?;
+    drop(progress);
+    resources::print(options, TOPIC, &report)
+}
+
+fn check_name(name: &str) -> Result<(), String> {
+    if is_derived(name) {
+        return Err(format!("{name:?} is reserved for retry and dead-letter topics"));
+    }
+    names::topic(name).map_err(|error| error.to_string())
+}
+
+fn specs(create: &CreateTopic) -> CliResult<Vec<TopicSpec>> {
+    let base = PutTopicRequest {
+        group: String::new(),
+        namespace: create.namespace.clone(),
+        name: create.topic.clone().unwrap_or_default(),
+        queues: create.queues,
+        permission: create.perm,
+        message_type: create.message_type,
+        create_only: create.create_only,
+        allow_reorder: create.allow_reorder,
+        allow_several_broker_groups: create.allow_several_broker_groups,
+    };
+    let Some(path) = &create.from else {
+        check_name(&base.name).map_err(CliError::usage)?;
+        return Ok(vec![TopicSpec { read_queues: create.read_queues, ..base.into() }]);
+    };
+    tsv::read(path, &["name", "type", "queues"], |row| {
+        row.parse("name", check_name)?;
+        Ok(TopicSpec::from(PutTopicRequest {
+            name: row.name()?.to_owned(),
+            queues: row.parse("queues", queue_count)?.or(base.queues),
+            message_type: row.parse("type", message_type)?.or(base.message_type),
+            ..base.clone()
+        }))
+    })
+}
+
+async fn repair(options: &GlobalOptions, NamedTopic { namespace, topic }: NamedTopic) -> CliResult {
+    let (name, groups) = ((namespace, topic), options.broker_groups(&[]).await?);
+    let report = groups.change_topic(&name, |cluster| plan::plan_repair(cluster, &name)).await?;
+    if report.outcomes.iter().all(|outcome| outcome.plan.steps.is_empty()) {
+        output::note(format!("the copies of topic {} already agree", plan::display(&name)));
+    }
+    resources::print(options, TOPIC, &report)
+}
 
 /// Groups the topics of several broker groups by name.
-fn by_name(found: Vec<(String, Vec<TopicInfo>)>) -> BTreeMap<TopicName, Vec<(String, TopicInfo)>> {
-    let mut topics: BTreeMap<TopicName, Vec<(String, TopicInfo)>> = BTreeMap::new();
+fn by_name(found: Vec<(String, Vec<TopicInfo>)>) -> BTreeMap<Name, Vec<(String, TopicInfo)>> {
+    let mut topics: BTreeMap<Name, Vec<(String, TopicInfo)>> = BTreeMap::new();
     for (group, infos) in found {
         for info in infos {
             let name = (info.namespace.clone(), info.name.clone());
@@ -125,12 +180,8 @@ pub(crate) async fn copies(groups: &BrokerGroups, namespace: &str, name: &str) -
     Survey { found, not_found: None, gaps: all.gaps }
 }
 
-pub(crate) fn stored(topic: &TopicInfo) -> u64 {
-    topic.queue_info.iter().map(|queue| queue.max_offset.saturating_sub(queue.min_offset)).sum()
-}
-
 pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let survey = groups.ask(async |admin, group| admin.topics(&group, true).await).await.require_any()?;
     let (mut rows, mut values) = (Vec::new(), Vec::new());
     for ((namespace, name), infos) in by_name(survey.found) {
@@ -138,8 +189,8 @@ pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
             let kind = topic_type::name(info.message_type);
             values.push(json!({
                 "namespace": namespace, "topic": name, "broker_group": group, "type": kind, "queues": info.queues,
-                "permission": info.permission, "messages": stored(&info), "id": info.id,
-                "incarnation": info.incarnation, "write_queues": write_queues(&info), "placement": info.placement,
+                "permission": info.permission, "messages": info.stored(), "id": info.id,
+                "incarnation": info.incarnation, "write_queues": info.write_queue_count(), "placement": info.placement,
                 "queue_offsets": info.queue_info.iter().map(|queue| json!({
                     "queue": queue.queue, "min": queue.min_offset, "max": queue.max_offset,
                 })).collect::<Vec<_>>(),
@@ -149,9 +200,9 @@ pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
                 kind.to_owned(),
                 info.queues.to_string(),
                 output::permission_name(info.permission),
-                stored(&info).to_string(),
+                info.stored().to_string(),
                 group,
-                write_queues(&info).to_string(),
+                info.write_queue_count().to_string(),
                 info.placement.join(","),
             ]);
         }
@@ -159,7 +210,7 @@ pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
     let heading =
         ["TOPIC", "TYPE", "QUEUES", "PERM", "MESSAGES", "BROKER GROUP", "WRITE QUEUES", "PLACEMENT"];
     output::records(options, values, &heading, rows)?;
-    survey.gaps.check_complete()
+    output::check_complete(&survey.gaps)
 }
 
 pub(crate) async fn route(options: &GlobalOptions, named: &NamedTopic) -> CliResult {
@@ -202,14 +253,14 @@ pub(crate) async fn route(options: &GlobalOptions, named: &NamedTopic) -> CliRes
         let heading = ["BROKER GROUP", "LEADER", "QUEUES", "PERM", "TYPE", "WRITE QUEUES", "PLACEMENT"];
         output::table(&heading, rows.collect())?;
     }
-    gaps.check_complete()
+    output::check_complete(&gaps)
 }
 
 async fn route_by_brokers(
     options: &GlobalOptions,
     named: &NamedTopic,
 ) -> CliResult<(Vec<TopicRouteGroup>, Gaps)> {
-    let (NamedTopic { namespace, topic }, groups) = (named, BrokerGroups::list(options, &[]).await?);
+    let (NamedTopic { namespace, topic }, groups) = (named, options.broker_groups(&[]).await?);
     let survey = copies(&groups, namespace, topic)
         .await
         .for_topic(&groups.admin, namespace, topic)
@@ -249,7 +300,7 @@ pub(crate) async fn delete_copies(groups: &BrokerGroups, namespace: &str, name: 
 }
 
 pub(crate) async fn delete(options: &GlobalOptions, named: &NamedTopic) -> CliResult {
-    let (NamedTopic { namespace, topic }, groups) = (named, BrokerGroups::list(options, &[]).await?);
+    let (NamedTopic { namespace, topic }, groups) = (named, options.broker_groups(&[]).await?);
     let name = names::resource_key(namespace, topic);
     let survey =
         delete_copies(&groups, namespace, topic).await.for_topic(&groups.admin, namespace, topic).await;

@@ -8,7 +8,6 @@ use serde_json::json;
 use crate::error::CliResult;
 use crate::options::GlobalOptions;
 use crate::output;
-use crate::survey::BrokerGroups;
 
 #[derive(Debug, Args)]
 pub(crate) struct ListGivenUp {
@@ -21,7 +20,7 @@ pub(crate) struct ListGivenUp {
 }
 
 pub(crate) async fn list_given_up(options: &GlobalOptions, arguments: ListGivenUp) -> CliResult {
-    let groups = BrokerGroups::list(options, arguments.broker_group.as_slice()).await?;
+    let groups = options.broker_groups(arguments.broker_group.as_slice()).await?;
     let list = async |admin: &Admin, group| {
         admin.list_given_up(ListGivenUpRequest { group, max: arguments.max }).await
     };
@@ -46,5 +45,5 @@ pub(crate) async fn list_given_up(options: &GlobalOptions, arguments: ListGivenU
     }
     let heading = ["BROKER GROUP", "TOPIC", "MESSAGE ID", "KEYS", "CHECKS", "LOG OFFSET"];
     output::records(options, values, &heading, rows)?;
-    survey.gaps.check_complete()
+    output::check_complete(&survey.gaps)
 }

@@ -10,7 +10,6 @@ use serde_json::json;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::survey::BrokerGroups;
 use crate::{output, printable};
 
 #[derive(Debug, Args)]
@@ -28,7 +27,7 @@ pub(crate) struct Unsubscribe {
 
 pub(crate) async fn run(options: &GlobalOptions, arguments: &Unsubscribe) -> CliResult {
     let Unsubscribe { group: name, topic, namespace } = arguments;
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let end = async |admin: &Admin, group| {
         let (namespace, consumer_group, topic) = (namespace.clone(), name.clone(), topic.clone());
         match admin.end_subscription(EndSubscriptionRequest { group, namespace, consumer_group, topic }).await
@@ -70,5 +69,5 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &Unsubscribe) -> Cli
             printable::text(consumer)
         ));
     }
-    survey.gaps.check("the subscription may remain in")
+    Ok(survey.gaps.check("the subscription may remain in")?)
 }

@@ -8,7 +8,6 @@ use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::output;
 use crate::progress::Progress;
-use crate::survey::BrokerGroups;
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArguments {
@@ -36,7 +35,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: VerifyArguments) -> 
             arguments.log_from
         )));
     }
-    let groups = BrokerGroups::list(options, &arguments.broker_groups).await?;
+    let groups = options.broker_groups(&arguments.broker_groups).await?;
     let name_servers = async {
         if arguments.no_name_servers || !arguments.broker_groups.is_empty() {
             return Ok(None);
@@ -66,7 +65,8 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: VerifyArguments) -> 
         .map(drop)
         .map_err(|error| CliError::from(error).with_note("the name servers were not verified"));
     // A difference comes first and decides the exit code.
-    let results = [check_reports(&reports), survey.gaps.check("cannot verify"), name_servers];
+    let results =
+        [check_reports(&reports), survey.gaps.check("cannot verify").map_err(Into::into), name_servers];
     let errors = results.into_iter().filter_map(Result::err);
     errors.reduce(|first, next| first.with_note(&next.to_string())).map_or(Ok(()), Err)
 }

@@ -96,7 +96,11 @@ impl BrokerAdmin for Node {
         _: Request<cluster::ListTopicsRequest>,
     ) -> RpcResult<cluster::ListTopicsResponse> {
         let topics = self.state.lock().topics.clone();
-        Ok(Response::new(cluster::ListTopicsResponse { result: Some(result(20_000, false)), topics }))
+        Ok(Response::new(cluster::ListTopicsResponse {
+            result: Some(result(20_000, false)),
+            topics,
+            changing: false,
+        }))
     }
 
     async fn put_subscription_group(

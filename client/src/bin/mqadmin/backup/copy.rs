@@ -19,7 +19,6 @@ use crate::files::at;
 use crate::options::GlobalOptions;
 use crate::output;
 use crate::progress::Progress;
-use crate::survey::BrokerGroups;
 
 /// The name of the name servers' Raft group.
 const NAME_GROUP: &str = "name";
@@ -33,7 +32,7 @@ type Group<'a> = Option<&'a str>;
 pub(super) async fn run(options: &GlobalOptions, dir: &Path, named: &[String]) -> CliResult<BackupManifest> {
     let started_ms = SystemClock::wall_now_ms();
     let mut draft = Draft::create(dir)?;
-    let listed = BrokerGroups::list(options, named).await?;
+    let listed = options.broker_groups(named).await?;
     let names = listed.names();
     let mut groups: Vec<Group> = names.iter().map(|name| Some(name.as_str())).collect();
     if listed.admin.has_name_servers() {

@@ -1,22 +1,21 @@
 //! `broker-group`: lists broker groups, extends topics to a new one, and drains and retires one.
 
-mod backlog;
-mod drain;
-mod extend;
-mod inventory;
 mod list;
-mod retire;
 
-use clap::Subcommand;
-use mq_client::Cause;
-use mq_client::admin::{Admin, AdminError};
-use mq_protocol::v2;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use mq_client::admin::{DrainOptions, Event, Obstacle, RetireOptions};
+use parking_lot::Mutex;
 use serde_json::json;
 
-use self::inventory::{Editor, Others};
-use crate::error::{CliError, CliResult};
-use crate::options::GlobalOptions;
+use crate::error::CliResult;
+use crate::options::{GlobalOptions, time_limit};
 use crate::output;
+use crate::progress::Progress;
+
+/// How often a drain prints what remains.
+const TABLE_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BrokerGroupCommand {
@@ -28,48 +27,94 @@ pub(crate) enum BrokerGroupCommand {
         name: String,
     },
     /// Move all sends to other broker groups and wait until this one's messages are consumed; can be repeated
-    Drain(drain::DrainArguments),
+    Drain(DrainArguments),
     /// Delete the topics of a drained broker group and remove it from the name servers
-    Retire(retire::RetireArguments),
+    Retire {
+        /// Broker group
+        name: String,
+        /// Retire a group that is not drained or does not respond. Its messages are lost, and so are the topics and
+        /// consumer groups that exist nowhere else
+        #[arg(long)]
+        accept_data_loss: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DrainArguments {
+    /// Broker group
+    name: String,
+    /// Broker group for the topics that have no other writable copy [default: the first that is not read-only]
+    #[arg(long, value_name = "NAME")]
+    to: Option<String>,
+    /// How long to wait; then show what remains and exit with 4
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time_limit)]
+    within: Duration,
+    /// Longest time for which the moving message groups of a FIFO topic reject sends in one attempt
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time_limit)]
+    max_pause: Duration,
 }
 
 pub(crate) async fn run(options: &GlobalOptions, command: BrokerGroupCommand) -> CliResult {
     match command {
         BrokerGroupCommand::List => list::run(options).await,
-        BrokerGroupCommand::Extend { name } => extend::run(options, &name).await,
-        BrokerGroupCommand::Drain(arguments) => drain::run(options, &arguments).await,
-        BrokerGroupCommand::Retire(arguments) => retire::run(options, &arguments).await,
+        BrokerGroupCommand::Extend { name } => {
+            Ok(options.admin()?.extend_to(&name, |event| print(options, &name, event)).await?)
+        }
+        BrokerGroupCommand::Drain(arguments) => drain(options, arguments).await,
+        BrokerGroupCommand::Retire { name, accept_data_loss } => {
+            let mut settings = RetireOptions::default();
+            settings.accept_data_loss = accept_data_loss;
+            Ok(options.admin()?.retire(&name, &settings, |event| print(options, &name, event)).await?)
+        }
     }
 }
 
-/// Stores the placement of every FIFO topic that has none, so that it no longer depends on the name servers' routes.
-pub(crate) async fn store_placements(options: &GlobalOptions, admin: &Admin) -> CliResult {
-    let groups = admin.broker_groups().await?.into_iter().map(|group| group.name);
-    let (all, editor) = (Others::read_groups(admin, groups).await?, Editor { admin, options });
-    for name in all.topic_names() {
-        editor.store_placement(name, &all.copies(name)).await?;
-    }
-    Ok(())
+async fn drain(
+    options: &GlobalOptions,
+    DrainArguments { name, to, within, max_pause }: DrainArguments,
+) -> CliResult {
+    let (admin, mut settings) = (options.admin()?, DrainOptions::default());
+    (settings.to, settings.within, settings.max_pause) = (to, within, max_pause);
+    let (progress, printed) = (Progress::start(format!("draining {name}")), Mutex::new(Instant::now()));
+    let on_event = |event: Event<'_>| {
+        if let Event::Remaining { obstacles, is_final: false, .. } = event {
+            progress.set_detail(format!("{} items remain", obstacles.len()));
+            if printed.lock().elapsed() < TABLE_INTERVAL {
+                return;
+            }
+            *printed.lock() = Instant::now();
+        }
+        print(options, &name, event);
+    };
+    Ok(admin.drain(&name, &settings, on_event).await?)
 }
 
-fn warn_without_name_servers(admin: &Admin) {
-    if !admin.has_name_servers() {
-        output::warning(
-            "without -n, only the broker groups of the given brokers are seen, and the name servers are not updated",
+/// Prints an event. A closed pipe must not interrupt the steps after it.
+fn print(options: &GlobalOptions, group: &str, event: Event<'_>) {
+    let _ = match event {
+        Event::Step { broker_group, text, .. } if options.json => {
+            output::json(&json!({ "broker_group": broker_group, "step": text }))
+        }
+        Event::Step { broker_group, text, .. } => output::line(format!("{broker_group}: {text}")),
+        Event::Remaining { obstacles, .. } => print_obstacles(options, group, obstacles),
+        Event::Warning(text) => return output::warning(text),
+        _ => return,
+    };
+}
+
+fn print_obstacles(options: &GlobalOptions, group: &str, obstacles: &[Obstacle]) -> CliResult {
+    if options.json {
+        let value = |Obstacle { name, reason, messages, .. }: &Obstacle| json!({ "name": name, "reason": reason, "messages": messages });
+        let remaining: Vec<_> = obstacles.iter().map(value).collect();
+        return output::json(
+            &json!({ "broker_group": group, "drained": obstacles.is_empty(), "remaining": remaining }),
         );
     }
-}
-
-/// Returns the error for a request that is unsafe in the cluster's current state.
-fn rejected(message: String) -> CliError {
-    let code = v2::Code::PreconditionFailed as i32;
-    AdminError::Refused(Cause::Status { code, message, reason: None }).into()
-}
-
-/// Prints a step that was made. A closed pipe must not interrupt the steps after it.
-fn report(options: &GlobalOptions, broker_group: &str, text: &str) {
-    let _ = match options.json {
-        true => output::json(&json!({ "broker_group": broker_group, "step": text })),
-        false => output::line(format!("{broker_group}: {text}")),
+    if obstacles.is_empty() {
+        return output::line(format!("{group}: drained; next: mqadmin broker-group retire {group}"));
+    }
+    let row = |Obstacle { name, reason, messages, .. }: &Obstacle| {
+        vec![name.clone(), messages.map_or_else(|| "-".to_owned(), |count| count.to_string()), reason.clone()]
     };
+    output::table(&["NAME", "MESSAGES", "REMAINS BECAUSE"], obstacles.iter().map(row).collect())
 }

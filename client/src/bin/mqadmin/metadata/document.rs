@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use mq_protocol::cluster::{ExponentialPolicy, SubscriptionGroupInfo, TopicInfo};
-use mq_protocol::{placement, topic_type};
+use mq_protocol::plan::{Inventory, READ, WRITE, placement_of};
+use mq_protocol::topic_type;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::backoff::{self, Backoff};
 use super::{ConsumerGroup, Copies, Definitions, Item, Layout, Name, Queues, Settings, Topic};
-use crate::topics::attributes::{READ, WRITE, is_fifo, write_queues};
 use crate::topics::message_type;
 
 pub(super) const FORMAT: &str = "raftmq-metadata";
@@ -83,31 +83,20 @@ struct Exponential {
     multiplier_percent: u32,
 }
 
-/// Returns the broker groups over which a topic's message groups are spread; none unless it takes FIFO messages.
-pub(super) fn placement_of(copies: &Copies<TopicInfo>) -> Vec<String> {
-    let fifo = copies.iter().filter(|(_, copy)| is_fifo(copy));
-    placement::effective(fifo.map(|(group, copy)| (group.as_str(), copy.placement.as_slice())))
-}
-
-/// Returns a topic's type. Copies differ only after an interrupted change; the type that keeps order then wins.
-pub(super) fn type_of(copies: &Copies<TopicInfo>) -> Option<u32> {
-    copies.values().max_by_key(|copy| is_fifo(copy)).map(|copy| copy.message_type)
-}
-
 impl TopicEntry {
-    pub(super) fn new((namespace, name): Name, copies: &Copies<TopicInfo>) -> Self {
-        let copy = |(group, copy): (&String, &TopicInfo)| TopicCopy {
-            broker_group: group.clone(),
+    pub(super) fn new(cluster: &Inventory, name: &Name) -> Self {
+        let copy = |(group, copy): &(&str, &TopicInfo)| TopicCopy {
+            broker_group: (*group).to_owned(),
             queues: copy.queues,
-            write_queues: write_queues(copy),
+            write_queues: copy.write_queue_count(),
             permission: copy.permission,
         };
-        let r#type = topic_type::name(type_of(copies).unwrap_or_default()).to_owned();
+        let (copies, kind) = (cluster.topic(name), cluster.model(name).map_or(0, |model| model.message_type));
         Self {
-            namespace,
-            name,
-            r#type,
-            placement: placement_of(copies),
+            namespace: name.0.clone(),
+            name: name.1.clone(),
+            r#type: topic_type::name(kind).to_owned(),
+            placement: placement_of(&copies),
             copies: copies.iter().map(copy).collect(),
         }
     }
@@ -138,12 +127,12 @@ impl TopicCopy {
 }
 
 impl GroupEntry {
-    pub(super) fn new((namespace, name): Name, copies: Copies<SubscriptionGroupInfo>) -> Self {
-        let copy = |(broker_group, info): (String, SubscriptionGroupInfo)| GroupCopy {
-            broker_group,
+    pub(super) fn new(cluster: &Inventory, name: &Name) -> Self {
+        let copy = |(broker_group, info): (&str, &SubscriptionGroupInfo)| GroupCopy {
+            broker_group: broker_group.to_owned(),
             ordered: info.ordered,
             max_attempts: info.max_attempts,
-            retry_pauses_ms: Some(info.retry_pauses_ms)
+            retry_pauses_ms: Some(info.retry_pauses_ms.clone())
                 .filter(|list| *list != backoff::DEFAULT_MS)
                 .unwrap_or_default(),
             exponential_pauses: info.exponential.map(
@@ -157,7 +146,8 @@ impl GroupEntry {
             consume_enabled: info.consume_enabled,
             broadcast_enabled: info.broadcast_enabled,
         };
-        Self { namespace, name, copies: copies.into_iter().map(copy).collect() }
+        let copies = cluster.consumer_group(name).into_iter().map(copy).collect();
+        Self { namespace: name.0.clone(), name: name.1.clone(), copies }
     }
 
     fn definition(self) -> Result<ConsumerGroup, String> {

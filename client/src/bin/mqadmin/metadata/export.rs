@@ -4,18 +4,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mq_protocol::plan::is_derived;
 use mq_runtime::clock::SystemClock;
 use serde_json::json;
 
 use super::document::{Document, FORMAT, GroupEntry, TopicEntry, VERSION};
-use super::{Catalog, display};
+use super::{display, read_cluster};
 use crate::error::{CliError, CliResult};
 use crate::files::{at, replace};
 use crate::options::GlobalOptions;
 use crate::output;
 use crate::rocketmq::Target;
-use crate::survey::BrokerGroups;
-use crate::topics::attributes::is_derived;
 
 #[derive(Debug, Args)]
 pub(crate) struct Export {
@@ -36,14 +35,13 @@ pub(crate) struct Export {
 }
 
 pub(crate) async fn run(options: &GlobalOptions, export: &Export) -> CliResult {
-    let groups = BrokerGroups::list(options, &[]).await?;
-    let Catalog { mut topics, mut consumer_groups, .. } =
-        Catalog::read(&groups, "nothing was exported").await?;
-    topics
-        .retain(|(_, name), _| !export.only_consumer_groups && (export.derived_topics || !is_derived(name)));
-    consumer_groups.retain(|_, _| !export.only_topics);
-    for (name, copies) in &topics {
-        if copies.values().zip(copies.values().skip(1)).any(|(a, b)| a.message_type != b.message_type) {
+    let groups = options.broker_groups(&[]).await?;
+    let cluster = read_cluster(&groups, "nothing was exported").await?.inventory;
+    let (mut topics, mut consumer_groups) = (cluster.topic_names(), cluster.consumer_group_names());
+    topics.retain(|(_, name)| !export.only_consumer_groups && (export.derived_topics || !is_derived(name)));
+    consumer_groups.retain(|_| !export.only_topics);
+    for name in &topics {
+        if cluster.topic(name).windows(2).any(|pair| pair[0].1.message_type != pair[1].1.message_type) {
             output::warning(format!(
                 "the copies of topic {} differ in type; one type is exported",
                 display(name)
@@ -54,11 +52,8 @@ pub(crate) async fn run(options: &GlobalOptions, export: &Export) -> CliResult {
         format: FORMAT.to_owned(),
         version: VERSION,
         exported_ms: SystemClock::wall_now_ms(),
-        topics: topics.into_iter().map(|(name, copies)| TopicEntry::new(name, &copies)).collect(),
-        consumer_groups: consumer_groups
-            .into_iter()
-            .map(|(name, copies)| GroupEntry::new(name, copies))
-            .collect(),
+        topics: topics.into_iter().map(|name| TopicEntry::new(&cluster, name)).collect(),
+        consumer_groups: consumer_groups.into_iter().map(|name| GroupEntry::new(&cluster, name)).collect(),
     };
     let to_stdout = export.directory == Path::new("-");
     let text = match to_stdout && options.json {

@@ -5,11 +5,11 @@ use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 
 use mq_protocol::names;
+use mq_protocol::plan::is_derived;
 
 use super::{Definitions, Exclusion, Item, document, fastjson, rocketmq};
 use crate::error::{CliError, CliResult};
 use crate::input;
-use crate::topics::attributes::is_derived;
 
 /// The files of an export directory and of a RocketMQ broker's `store/config`.
 const KNOWN_FILES: [&str; 4] = ["metadata.json", "topic.json", "topics.json", "subscriptionGroup.json"];

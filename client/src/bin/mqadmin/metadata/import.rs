@@ -1,21 +1,20 @@
 //! `importMetadata`: creates and updates the topics and consumer groups that files define.
 
-use std::cell::Cell;
 use std::path::PathBuf;
 
 use clap::Args;
-use futures::StreamExt;
-use mq_client::admin::{Admin, AdminError};
+use mq_client::admin::AdminError;
+use mq_client::admin::cluster::Cluster;
 use mq_protocol::feature_level::TOPIC_PLACEMENT;
+use mq_protocol::plan::{Inventory, PlanError};
+use parking_lot::Mutex;
 
-use super::plan::{Planner, Request};
+use super::plan::Planner;
 use super::report::{self, Entry, Outcome};
-use super::{Catalog, files};
-use crate::error::{CliError, CliResult};
+use super::{files, read_cluster};
+use crate::error::{CliError, CliResult, with_flags};
 use crate::options::GlobalOptions;
 use crate::progress::Progress;
-use crate::resources::CONCURRENT_REQUESTS;
-use crate::survey::BrokerGroups;
 use crate::topics;
 
 #[derive(Debug, Args)]
@@ -60,11 +59,15 @@ pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
     let definitions = files::read(&[&import.paths[..], &import.file_path[..]].concat())?;
     let named: Vec<_> =
         import.broker_groups.iter().chain(import.renamings.iter().map(|(_, new)| new)).cloned().collect();
-    let groups = BrokerGroups::including(options, &named).await?;
-    let catalog = Catalog::read(&groups, "nothing was imported").await?;
-    let mut planner = Planner::new(import, &catalog, &definitions, groups.have_level(TOPIC_PLACEMENT).await)?;
-    let mut entries: Vec<_> = definitions.topics.into_iter().map(|item| planner.topic(item)).collect();
-    entries.extend(definitions.consumer_groups.into_iter().map(|item| planner.consumer_group(item)));
+    let groups = options.all_broker_groups(&named).await?;
+    let mut cluster = read_cluster(&groups, "nothing was imported").await?;
+    cluster.inventory.ignores_placements = !groups.have_level(TOPIC_PLACEMENT).await;
+    let (planner, mut entries) = (Planner::new(import, &cluster.inventory, &definitions)?, Vec::new());
+    for index in 0..definitions.topics.len() + definitions.consumer_groups.len() {
+        let entry = planner.entry(&cluster.inventory, index);
+        cluster.inventory.reserve(&entry.plan);
+        entries.push(entry);
+    }
 
     let mut invalid = 0;
     for entry in entries.iter_mut().filter(|entry| entry.outcome == Outcome::Failed) {
@@ -75,7 +78,7 @@ pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
         }
     }
     let applies = !import.dry_run && invalid == 0;
-    let failure = if applies { apply(&groups.admin, &mut entries).await } else { None };
+    let failure = if applies { apply(&cluster, &planner, &mut entries).await } else { None };
     // Printing comes last so that a closed pipe cannot interrupt the changes.
     report::print(options, &entries, &definitions.warnings, applies)?;
     if invalid > 0 {
@@ -90,32 +93,31 @@ pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
 }
 
 /// Sends the requests, marks the entries that fail, and returns the first error.
-async fn apply(admin: &Admin, entries: &mut [Entry]) -> Option<AdminError> {
-    let pending: Vec<_> = entries.iter_mut().filter(|entry| !entry.requests.is_empty()).collect();
-    let progress = Progress::with_total("importing", pending.len() as u64);
-    // Each remaining entry would wait for its own timeout.
-    let is_down = &Cell::new(false);
-    let runs = pending.into_iter().map(|entry| async move {
-        if is_down.get() {
-            entry.fail("not attempted, because a broker group is unavailable".to_owned());
-            return None;
+async fn apply(cluster: &Cluster, planner: &Planner<'_>, entries: &mut [Entry]) -> Option<AdminError> {
+    let pending: Vec<_> = (0..entries.len()).filter(|index| !entries[*index].plan.steps.is_empty()).collect();
+    let plans = pending.iter().map(|index| entries[*index].plan.clone()).collect();
+    let (progress, entries) = (Progress::with_total("importing", pending.len() as u64), Mutex::new(entries));
+    let replan = |number: usize, now: &Inventory| {
+        let entry = planner.entry(now, pending[number]);
+        if entry.outcome == Outcome::Failed {
+            return Err(PlanError::Invalid(entry.details.concat()));
         }
-        let (broker_group, error) = send(admin, &entry.requests).await.err()?;
-        is_down.set(is_down.get() || matches!(error, AdminError::Unavailable(_)));
-        entry.fail(format!("in {broker_group}: {error}"));
-        Some(error)
-    });
-    let results = futures::stream::iter(runs).buffered(CONCURRENT_REQUESTS).inspect(|_| progress.add(1));
-    results.fold(None, async |first, error| first.or(error)).await
-}
-
-async fn send(admin: &Admin, requests: &[(String, Request)]) -> Result<(), (String, AdminError)> {
-    for (broker_group, request) in requests {
-        let result = match request {
-            Request::Topic(request) => topics::put(admin, request).await,
-            Request::ConsumerGroup(request) => admin.put_subscription_group(request.clone()).await,
+        let plan = entry.plan.clone();
+        entries.lock()[pending[number]] = entry;
+        Ok(plan)
+    };
+    // Each remaining entry would wait for its own timeout.
+    let is_down = |error: &AdminError| matches!(error, AdminError::Unavailable(_));
+    let outcomes = cluster.execute(plans, is_down, &replan, &|| progress.add(1)).await.outcomes;
+    let entries = entries.into_inner();
+    for (number, &index) in pending.iter().enumerate() {
+        let Some(outcome) = outcomes.get(number) else {
+            entries[index].fail("not attempted, because a broker group is unavailable".to_owned());
+            continue;
         };
-        result.map_err(|error| (broker_group.clone(), error))?;
+        if let (Some(error), Some(step)) = (&outcome.error, outcome.plan.steps.get(outcome.changes.len())) {
+            entries[index].fail(with_flags(&format!("in {}: {error}", step.broker_group)));
+        }
     }
-    Ok(())
+    outcomes.into_iter().find_map(|outcome| outcome.error)
 }

@@ -12,16 +12,12 @@ mod rocketmq;
 
 use std::collections::BTreeMap;
 
-use mq_protocol::cluster::{PutSubscriptionGroupRequest, SubscriptionGroupInfo, TopicInfo};
-use mq_protocol::names;
+use mq_client::admin::cluster::{BrokerGroups, Cluster, Listing};
+use mq_protocol::cluster::PutSubscriptionGroupRequest;
+use mq_protocol::plan::{GroupState, Name, Queues, display};
 
 use crate::error::CliResult;
-use crate::retired;
-use crate::survey::BrokerGroups;
-use crate::topics::attributes::is_read_only;
 
-/// Namespace and name.
-type Name = (String, String);
 /// The copies of a topic or consumer group, by broker group.
 type Copies<T> = BTreeMap<String, T>;
 
@@ -65,13 +61,6 @@ enum Layout {
     Total(rocketmq::QueueSettings),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
-struct Queues {
-    read: u32,
-    write: u32,
-    permission: u32,
-}
-
 /// A consumer group's settings, without names. An unset one is not in the file.
 type Settings = PutSubscriptionGroupRequest;
 
@@ -89,48 +78,10 @@ struct Definitions {
     warnings: Vec<String>,
 }
 
-/// The topics and consumer groups of a cluster.
-#[derive(Default)]
-struct Catalog {
-    /// The broker groups that are not retired, and whether each is being drained.
-    in_service: BTreeMap<String, bool>,
-    topics: BTreeMap<Name, Copies<TopicInfo>>,
-    consumer_groups: BTreeMap<Name, Copies<SubscriptionGroupInfo>>,
-}
-
-impl Catalog {
-    /// Fails unless every broker group responds. `failure` starts the error message.
-    async fn read(groups: &BrokerGroups, failure: &str) -> CliResult<Self> {
-        let survey = groups
-            .ask(async |admin, group| {
-                tokio::try_join!(admin.topics(&group, false), admin.subscription_groups(&group))
-            })
-            .await;
-        survey.gaps.check(&format!("{failure}, because there is no result from"))?;
-        if let Some(error) = survey.not_found {
-            return Err(error.into());
-        }
-        let mut catalog = Self::default();
-        for (group, (topics, consumer_groups)) in survey.found {
-            if retired::is_marked(&group, &topics, &consumer_groups) {
-                continue;
-            }
-            catalog.in_service.insert(group.clone(), is_read_only(&topics));
-            for topic in topics {
-                let name = (topic.namespace.clone(), topic.name.clone());
-                catalog.topics.entry(name).or_default().insert(group.clone(), topic);
-            }
-            for info in
-                consumer_groups.into_iter().filter(|info| !info.name.starts_with(names::RETIRED_PREFIX))
-            {
-                let name = (info.namespace.clone(), info.name.clone());
-                catalog.consumer_groups.entry(name).or_default().insert(group.clone(), info);
-            }
-        }
-        Ok(catalog)
-    }
-}
-
-fn display((namespace, name): &Name) -> String {
-    names::resource_key(namespace, name)
+/// Reads the broker groups that are not retired. Fails unless all respond, with a message that `failure` starts.
+async fn read_cluster(groups: &BrokerGroups, failure: &str) -> CliResult<Cluster> {
+    let mut cluster = groups.read(Listing::Settings).await?;
+    cluster.gaps.check(&format!("{failure}, because there is no result from"))?;
+    cluster.inventory.groups.retain(|_, contents| contents.state != GroupState::Retired);
+    Ok(cluster)
 }

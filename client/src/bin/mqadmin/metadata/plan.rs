@@ -1,4 +1,4 @@
-//! Compares the definitions in the files with the cluster, and decides which requests each broker group gets.
+//! Passes the definitions in the files to the planner, and describes what its plans change.
 
 mod consumer_group;
 #[cfg(test)]
@@ -8,35 +8,24 @@ mod topic;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use mq_protocol::cluster::{PlaceTopicRequest, PutSubscriptionGroupRequest};
+use mq_protocol::plan::{Inventory, Plan, PlanError, Scope, Step};
 
 use super::import::Import;
 use super::report::{Entry, Outcome};
-use super::{Catalog, ConsumerGroup, Copies, Definitions, Exclusion, Item, Layout, Name, Topic};
-use crate::error::{CliError, CliResult};
-use crate::retired;
-use crate::topics::attributes::{is_derived, is_fifo};
-
-pub(super) enum Request {
-    Topic(PlaceTopicRequest),
-    ConsumerGroup(PutSubscriptionGroupRequest),
-}
+use super::{ConsumerGroup, Definitions, Exclusion, Item, Layout, Name, Topic};
+use crate::error::{CliError, CliResult, with_flags};
 
 pub(super) struct Planner<'a> {
     import: &'a Import,
-    catalog: &'a Catalog,
-    /// The broker groups to import into, with the number of FIFO topics in each.
-    targets: BTreeMap<String, usize>,
+    definitions: &'a Definitions,
+    scope: Scope,
     /// The target of each broker group that a RaftMQ export names.
     renamed: BTreeMap<String, String>,
-    /// Whether the feature level allows placements, and fewer write queues than read queues.
-    stores_placement: bool,
 }
 
 /// The changes of one item.
-#[derive(Default)]
 struct Changes {
-    requests: Vec<(String, Request)>,
+    plan: Plan,
     /// Each change with the broker groups that it applies to.
     details: Vec<(String, Vec<String>)>,
     notes: Vec<String>,
@@ -45,55 +34,40 @@ struct Changes {
 impl<'a> Planner<'a> {
     pub(super) fn new(
         import: &'a Import,
-        catalog: &'a Catalog,
-        definitions: &Definitions,
-        stores_placement: bool,
+        cluster: &Inventory,
+        definitions: &'a Definitions,
     ) -> CliResult<Self> {
-        let named = &import.broker_groups;
-        let all = catalog.in_service.keys().filter(|_| named.is_empty());
-        let fifo_topics = |group: &String| {
-            let own = catalog.topics.values().filter_map(|copies| copies.get(group));
-            own.filter(|topic| is_fifo(topic) && !is_derived(&topic.name)).count()
-        };
-        let targets: BTreeMap<_, _> =
-            all.chain(named).map(|group| (group.clone(), fifo_topics(group))).collect();
+        let named = import.broker_groups.clone();
+        let scope = if named.is_empty() { Scope::Everywhere } else { Scope::Among(named) };
+        let targets = cluster.in_service(&scope);
         if targets.is_empty() {
-            return Err(retired::none_in_service());
+            return Err(CliError::usage(
+                "every broker group that was found is retired; name one with --broker-group",
+            ));
         }
         let renamed = rename(&broker_groups_in(definitions), &targets, &import.renamings)?;
-        Ok(Self { import, catalog, targets, renamed, stores_placement })
+        Ok(Self { import, definitions, scope, renamed })
     }
 
-    pub(super) fn topic(&mut self, item: Item<Topic>) -> Entry {
-        let exists = self.catalog.topics.contains_key(&item.name);
-        entry("topic", item, exists, |name, topic| self.plan_topic(name, topic))
+    /// Plans an item. Topics are numbered before consumer groups.
+    pub(super) fn entry(&self, cluster: &Inventory, index: usize) -> Entry {
+        let Definitions { topics, consumer_groups, .. } = self.definitions;
+        if let Some(item) = topics.get(index) {
+            let exists = !cluster.topic(&item.name).is_empty();
+            return entry("topic", item, exists, |name, topic| self.plan_topic(cluster, name, topic));
+        }
+        let item = &consumer_groups[index - topics.len()];
+        let exists = !cluster.consumer_group(&item.name).is_empty();
+        entry("consumer group", item, exists, |name, group| self.plan_consumer_group(cluster, name, group))
     }
 
-    pub(super) fn consumer_group(&self, item: Item<ConsumerGroup>) -> Entry {
-        let exists = self.catalog.consumer_groups.contains_key(&item.name);
-        entry("consumer group", item, exists, |name, group| self.plan_consumer_group(name, group))
-    }
-
-    /// Returns the broker groups for an item that the file assigns to none. One that is being drained gets no new copy.
-    fn everywhere<T>(&self, existing: &Copies<T>) -> Vec<String> {
-        let is_wanted = |group: &&String| existing.contains_key(*group) || !self.keeps_draining(group);
-        self.targets.keys().filter(is_wanted).cloned().collect()
-    }
-
-    /// Returns whether a broker group is being drained and `--broker-group` does not name it. A drain needs another
-    /// group that takes sends.
-    fn keeps_draining(&self, group: &String) -> bool {
-        let read_only = &self.catalog.in_service;
-        read_only.get(group) == Some(&true)
-            && read_only.values().any(|is_read_only| !is_read_only)
-            && !self.import.broker_groups.contains(group)
-    }
-
-    fn check_reorder(&self, change: &str) -> Result<(), String> {
+    fn check_reorder(&self, change: &str) -> Result<(), PlanError> {
         if self.import.allow_reorder {
             return Ok(());
         }
-        Err(format!("changing {change} can reorder messages; pass --allow-reorder to proceed"))
+        Err(PlanError::Invalid(format!(
+            "changing {change} can reorder messages; pass --allow-reorder to proceed"
+        )))
     }
 
     fn target_of(&self, exported: &String) -> String {
@@ -103,40 +77,45 @@ impl<'a> Planner<'a> {
 
 fn entry<T>(
     kind: &'static str,
-    Item { name, definition, mut notes }: Item<T>,
+    Item { name, definition, notes }: &Item<T>,
     exists: bool,
-    plan: impl FnOnce(&Name, T) -> Result<Changes, String>,
+    plan: impl FnOnce(&Name, &T) -> Result<Changes, PlanError>,
 ) -> Entry {
-    let excluded = |name, outcome, reason| Entry {
-        kind,
-        name,
-        outcome,
-        details: vec![reason],
-        notes: Vec::new(),
-        requests: Vec::new(),
+    let excluded = |outcome, reason: &str| {
+        let reason = reason.strip_prefix(&format!("{kind} {}: ", name.1)).unwrap_or(reason);
+        let details = vec![with_flags(reason)];
+        Entry { kind, name: name.clone(), outcome, details, notes: Vec::new(), plan: Plan::default() }
     };
-    let changes = match definition.and_then(|definition| Ok(plan(&name, definition)?)) {
-        Ok(changes) => changes,
-        Err(Exclusion::Skipped(reason)) => return excluded(name, Outcome::Skipped, reason),
-        Err(Exclusion::Invalid(reason)) => return excluded(name, Outcome::Failed, reason),
-    };
-    let outcome = match (exists, changes.requests.is_empty()) {
+    let Changes { plan, details, notes: more } =
+        match definition.as_ref().map(|definition| plan(name, definition)) {
+            Ok(Ok(changes)) => changes,
+            Ok(Err(error)) => return excluded(Outcome::Failed, &error.to_string()),
+            Err(Exclusion::Skipped(reason)) => return excluded(Outcome::Skipped, reason),
+            Err(Exclusion::Invalid(reason)) => return excluded(Outcome::Failed, reason),
+        };
+    let outcome = match (exists, plan.steps.is_empty()) {
         (false, _) => Outcome::Created,
         (true, false) => Outcome::Updated,
         (true, true) => Outcome::Unchanged,
     };
-    notes.extend(changes.notes);
-    let details = changes.details.iter().map(|(text, groups)| format!("{}: {text}", groups.join(", ")));
-    Entry { kind, name, outcome, details: details.collect(), notes, requests: changes.requests }
+    let details = details.iter().map(|(text, groups)| format!("{}: {text}", groups.join(", "))).collect();
+    Entry { kind, name: name.clone(), outcome, details, notes: [notes.clone(), more].concat(), plan }
 }
 
 impl Changes {
-    fn push(&mut self, broker_group: &str, text: String, request: Request) {
-        self.requests.push((broker_group.to_owned(), request));
-        match self.details.iter_mut().find(|(known, _)| *known == text) {
-            Some((_, groups)) => groups.push(broker_group.to_owned()),
-            None => self.details.push((text, vec![broker_group.to_owned()])),
-        }
+    /// Keeps the steps that change something, which are those that `describe` has a text for.
+    fn new(mut plan: Plan, mut notes: Vec<String>, describe: impl Fn(&Step) -> Option<String>) -> Self {
+        let mut details: Vec<(String, Vec<String>)> = Vec::new();
+        plan.steps.retain(|step| {
+            let Some(text) = describe(step) else { return false };
+            match details.iter_mut().find(|(known, _)| *known == text) {
+                Some((_, groups)) => groups.push(step.broker_group.clone()),
+                None => details.push((text, vec![step.broker_group.clone()])),
+            }
+            true
+        });
+        notes.extend(plan.warnings.iter().map(|text| with_flags(text)));
+        Self { plan, details, notes }
     }
 }
 
@@ -163,7 +142,7 @@ fn broker_groups_in(definitions: &Definitions) -> BTreeSet<&String> {
 /// Assigns each exported broker group the target that `--map` gives, or the one of the same name, or the only one.
 fn rename(
     exported: &BTreeSet<&String>,
-    targets: &BTreeMap<String, usize>,
+    targets: &[String],
     renamings: &[(String, String)],
 ) -> CliResult<BTreeMap<String, String>> {
     let mut renamed = BTreeMap::new();
@@ -177,8 +156,8 @@ fn rename(
             return Err(CliError::usage(format!("--map gives two targets for {old}")));
         }
     }
-    let names: Vec<_> = targets.keys().map(String::as_str).collect();
-    for &old in exported.iter().filter(|old| !targets.contains_key(**old)) {
+    let names: Vec<_> = targets.iter().map(String::as_str).collect();
+    for &old in exported.iter().filter(|old| !targets.contains(old)) {
         match names[..] {
             _ if renamed.contains_key(old) => {}
             [only] => drop(renamed.insert(old.clone(), only.to_owned())),

@@ -1,9 +1,8 @@
 //! The result of an import, item by item.
 
+use mq_protocol::plan::{Name, Plan, display};
 use serde_json::{Map, json};
 
-use super::plan::Request;
-use super::{Name, display};
 use crate::error::CliResult;
 use crate::options::GlobalOptions;
 use crate::{output, printable};
@@ -48,8 +47,7 @@ pub(super) struct Entry {
     pub details: Vec<String>,
     /// The settings that cannot be honoured.
     pub notes: Vec<String>,
-    /// The requests, in order, with their broker groups.
-    pub requests: Vec<(String, Request)>,
+    pub plan: Plan,
 }
 
 impl Entry {

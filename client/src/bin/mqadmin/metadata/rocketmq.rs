@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use mq_protocol::names::{self, Problem};
+use mq_protocol::plan::{READ, WRITE};
 use mq_protocol::v2::MessageType;
 use serde_json::Value;
 
 use super::backoff::Backoff;
 use super::fastjson::{Fields, scalar, shown};
 use super::{ConsumerGroup, Definitions, Exclusion, Item, Layout, Queues, Settings, Topic};
-use crate::topics::attributes::{READ, WRITE};
 use crate::topics::message_type;
 
 /// The permission bit of the topics that serve as templates for new ones.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 use mq_client::admin::Admin;
+use mq_client::admin::cluster::Survey;
 use mq_protocol::cluster::SubscriptionGroupInfo;
 use mq_protocol::names::resource_key;
 use serde_json::json;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::survey::{BrokerGroups, Survey};
 use crate::topics::NamedTopic;
 use crate::{groups, output, topics};
 
@@ -34,7 +34,7 @@ async fn cluster_name(admin: &Admin) -> CliResult<String> {
 
 /// Lists each topic with the consumer groups that have progress in it.
 pub(super) async fn topic_consumers(options: &GlobalOptions) -> CliResult {
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let survey = groups.ask(async |admin, group| admin.backlog(&group).await).await.require_any()?;
     let (cluster, mut consumers) = (cluster_name(&groups.admin).await?, BTreeMap::<_, BTreeSet<_>>::new());
     for topic in survey.found.into_iter().flat_map(|(_, topics)| topics) {
@@ -49,14 +49,14 @@ pub(super) async fn topic_consumers(options: &GlobalOptions) -> CliResult {
         rows.push(vec![cluster.clone(), resource_key(&namespace, &topic), Vec::from_iter(names).join(" ")]);
     }
     output::records(options, values, &["CLUSTER", "TOPIC", "CONSUMER GROUPS"], rows)?;
-    survey.gaps.check_complete()
+    output::check_complete(&survey.gaps)
 }
 
 pub(super) async fn topic_cluster(
     options: &GlobalOptions,
     NamedTopic { topic, namespace }: NamedTopic,
 ) -> CliResult {
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     if topics::copies(&groups, &namespace, &topic).await.require_any()?.found.is_empty() {
         return Err(CliError::not_found(format!(
             "topic {} does not exist",
@@ -71,7 +71,7 @@ pub(super) async fn consumer_config(
     options: &GlobalOptions,
     NamedGroup { group: name, namespace }: NamedGroup,
 ) -> CliResult {
-    let groups = BrokerGroups::list(options, &[]).await?;
+    let groups = options.broker_groups(&[]).await?;
     let survey =
         groups.ask(async |admin, group| admin.subscription_group(&group, &namespace, &name).await).await;
     let Survey { found, gaps, .. } = survey;
@@ -94,7 +94,7 @@ pub(super) async fn consumer_config(
     let heading =
         ["BROKER GROUP", "ORDERED", "CONSUME", "BROADCAST", "FROM LATEST", "MAX ATTEMPTS", "BACKOFF"];
     output::records(options, values, &heading, copies.iter().map(row).collect())?;
-    gaps.check_complete()
+    output::check_complete(&gaps)
 }
 
 fn backoff(info: &SubscriptionGroupInfo) -> String {

@@ -2,15 +2,15 @@
 
 use clap::Args;
 use mq_client::admin::KvChange;
-use mq_protocol::cluster::{PutTopicRequest, TopicInfo};
+use mq_protocol::cluster::PutTopicRequest;
+use mq_protocol::plan::{Inventory, Scope, plan_topic};
 use serde_json::json;
 
 use super::Target;
-use crate::error::{CliError, CliResult};
+use crate::error::CliResult;
 use crate::options::GlobalOptions;
-use crate::resources::{self, Plan, Step, TOPIC};
-use crate::survey::{BrokerGroups, Survey};
-use crate::{output, topics};
+use crate::output;
+use crate::resources::{self, TOPIC};
 
 /// The key-value namespace of the broker groups that routes show as read-only to remoting clients.
 const READ_ONLY_GROUPS: &str = "REMOTING_READ_ONLY";
@@ -40,21 +40,19 @@ pub(crate) struct NamedBrokerGroup {
 /// Changes the existing copies of a topic, and creates none.
 pub(super) async fn update_topic(options: &GlobalOptions, arguments: UpdateTopicPerm) -> CliResult {
     let UpdateTopicPerm { topic: name, namespace, perm, .. } = arguments;
-    let groups = BrokerGroups::list(options, &[]).await?;
-    let survey =
-        topics::copies(&groups, &namespace, &name).await.for_topic(&groups.admin, &namespace, &name).await;
-    let Survey { found, gaps, .. } = survey.require_any()?;
-    if found.is_empty() {
-        return Err(CliError::not_found(format!("topic {name} does not exist")));
-    }
-    let step = |(group, TopicInfo { namespace, name, .. }): (String, TopicInfo)| Step {
-        broker_group: group.clone(),
-        creates: false,
-        request: PutTopicRequest { group, namespace, name, permission: Some(perm), ..Default::default() },
+    let (name, groups) = ((namespace, name), options.broker_groups(&[]).await?);
+    let topic = PutTopicRequest {
+        namespace: name.0.clone(),
+        name: name.1.clone(),
+        permission: Some(perm),
+        ..Default::default()
     };
-    let plan = Plan { name, steps: found.into_iter().map(step).collect(), gaps };
-    resources::apply(options, TOPIC, &[plan], async |request| groups.admin.put_topic(request.clone()).await)
-        .await
+    let plan = |cluster: &Inventory| {
+        let mut plan = plan_topic(cluster, &topic.clone().into(), &Scope::Default)?;
+        plan.steps.retain(|step| !step.creates);
+        Ok(plan)
+    };
+    resources::print(options, TOPIC, &groups.change_topic(&name, plan).await?)
 }
 
 /// Makes the change that the name servers make for RocketMQ's own tool, so that either tool can undo it.
@@ -64,7 +62,7 @@ pub(super) async fn set_writable(
     writable: bool,
 ) -> CliResult {
     let name = named.broker_group;
-    let admin = BrokerGroups::list(options, std::slice::from_ref(&name)).await?.admin;
+    let admin = options.broker_groups(std::slice::from_ref(&name)).await?.admin;
     let change = match writable {
         true => admin.delete_kv(READ_ONLY_GROUPS, &name, None).await?,
         false => admin.put_kv(READ_ONLY_GROUPS, &name, "true", Some(0)).await?,

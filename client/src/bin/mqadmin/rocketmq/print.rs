@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use clap::{ArgAction, Args};
 use mq_client::admin::Admin;
+use mq_client::admin::cluster::Survey;
 use mq_protocol::cluster::{QueueRecord, ReadQueueRequest};
 use mq_protocol::message::properties::name::{KEYS, TAGS};
 use serde_json::json;
@@ -12,7 +13,6 @@ use serde_json::json;
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::progress::Progress;
-use crate::survey::{BrokerGroups, Survey};
 use crate::time::TimeArgument;
 use crate::{output, printable, queues};
 
@@ -164,7 +164,7 @@ impl Scan {
         if begin.as_millis() > end.as_millis() {
             return Err(CliError::usage(format!("the begin, {begin}, is after the end, {end}")));
         }
-        let groups = BrokerGroups::list(options, self.broker_group.as_slice()).await?;
+        let groups = options.broker_groups(self.broker_group.as_slice()).await?;
         let Survey { found, gaps, .. } = queues::offsets(&groups, namespace, topic).await.require_any()?;
         let mut selected = Vec::new();
         for (group, response) in found {
@@ -200,7 +200,7 @@ impl Scan {
                 progress.add(page.len() as u64);
             }
         }
-        gaps.check_complete()
+        output::check_complete(&gaps)
     }
 }
 

@@ -1,79 +1,63 @@
-//! Plans the import of a consumer group.
+//! Turns a consumer group in a file into a request to the planner, and describes the plan.
 
 use mq_protocol::cluster::{ExponentialPolicy, SubscriptionGroupInfo};
+use mq_protocol::plan::{self, ConsumerGroupSpec, Inventory, PlanError, Request};
 
-use super::{Changes, Planner, Request, difference};
+use super::{Changes, Planner, difference};
 use crate::metadata::backoff::{self, Backoff};
 use crate::metadata::{ConsumerGroup, Copies, Name, Settings};
 
 impl Planner<'_> {
-    pub(super) fn plan_consumer_group(&self, name: &Name, group: ConsumerGroup) -> Result<Changes, String> {
-        let (none, mut changes) = (Copies::new(), Changes::default());
-        let existing = self.catalog.consumer_groups.get(name).unwrap_or(&none);
-        let wanted = self.assign(group, existing, &mut changes.notes);
-        let mut others = existing.iter().filter(|(group, _)| !wanted.contains_key(*group));
-        let contradicts = |ordered: bool| wanted.values().any(|settings| settings.ordered == Some(!ordered));
-        if let Some((group, copy)) = others.find(|(_, copy)| contradicts(copy.ordered)) {
-            return Err(format!(
-                "it has --ordered {} in {group}, which the import does not cover; change that first",
-                copy.ordered
-            ));
-        }
-        let is_unordered = |group| wanted.get(group).is_some_and(|settings| settings.ordered == Some(false));
-        if existing.iter().any(|(group, copy)| copy.ordered && is_unordered(group)) {
+    pub(super) fn plan_consumer_group(
+        &self,
+        cluster: &Inventory,
+        name: &Name,
+        group: &ConsumerGroup,
+    ) -> Result<Changes, PlanError> {
+        let (existing, mut notes) = (cluster.consumer_group(name), Vec::new());
+        let mut layout = match group {
+            ConsumerGroup::Exact(copies) => self.merge(copies, &mut notes),
+            ConsumerGroup::Everywhere(settings) => {
+                let targets = plan::consumer_group_targets(cluster, name, &self.scope)?;
+                targets.into_iter().map(|group| (group, settings.clone())).collect()
+            }
+        };
+        let is_unordered =
+            |group| layout.get(group).is_some_and(|settings: &Settings| settings.ordered == Some(false));
+        if existing.iter().any(|(group, copy)| copy.ordered && is_unordered(*group)) {
             self.check_reorder("it from ordered to unordered")?;
         }
-        let has_own_backoff =
-            existing.values().any(|copy| !is_default(&copy.retry_pauses_ms, copy.exponential));
-        // A new copy without a backoff inherits that of another, so those with the default come first.
-        let mut wanted = Vec::from_iter(wanted);
-        wanted.sort_by_key(|(_, copy)| !is_default(&copy.retry_pauses_ms, copy.exponential));
-        for (group, settings) in wanted {
-            let (namespace, name) = name.clone();
-            let mut request = Settings { group: group.clone(), namespace, name, ..settings };
-            // The default must be spelled out only to replace another backoff, which a new copy would inherit.
-            if !has_own_backoff && is_default(&request.retry_pauses_ms, request.exponential) {
-                request.retry_pauses_ms.clear();
-            }
-            let copy = existing.get(&group);
-            // A copy that is added to a consumer group must not skip what the group has yet to receive.
-            if !existing.is_empty()
-                && let Some(wanted) = request.from_latest.take()
-                && wanted != copy.is_some_and(|copy| copy.from_latest)
+        // The default must be spelled out only to replace another backoff, which a new copy would inherit.
+        if existing.iter().all(|(_, copy)| is_default(&copy.retry_pauses_ms, copy.exponential)) {
+            for settings in
+                layout.values_mut().filter(|copy| is_default(&copy.retry_pauses_ms, copy.exponential))
             {
-                changes
-                    .notes
-                    .push(format!("from_latest = {wanted} is not applied in {group}: the group exists"));
-            }
-            let text = copy.map_or_else(|| describe(&request), |copy| differences(copy, &request).join(", "));
-            if !text.is_empty() {
-                changes.push(&group, text, Request::ConsumerGroup(request));
+                settings.retry_pauses_ms.clear();
             }
         }
-        Ok(changes)
+        let settings = Settings { namespace: name.0.clone(), name: name.1.clone(), ..Settings::default() };
+        let spec = ConsumerGroupSpec { settings, layout };
+        let mut plan = plan::plan_consumer_group(cluster, &spec, &self.scope)?;
+        // A new copy without a backoff inherits that of another, so those with the default come first.
+        plan.steps.sort_by_key(|step| {
+            spec.layout
+                .get(&step.broker_group)
+                .map(|copy| !is_default(&copy.retry_pauses_ms, copy.exponential))
+        });
+        Ok(Changes::new(plan, notes, |step| {
+            let Request::ConsumerGroup(request) = &step.request else { return None };
+            let copy = existing.iter().find(|(group, _)| *group == step.broker_group);
+            let text =
+                copy.map_or_else(|| describe(request), |(_, copy)| differences(copy, request).join(", "));
+            Some(text).filter(|text| !text.is_empty())
+        }))
     }
 
-    /// Returns the settings for each broker group.
-    fn assign(
-        &self,
-        group: ConsumerGroup,
-        existing: &Copies<SubscriptionGroupInfo>,
-        notes: &mut Vec<String>,
-    ) -> Copies<Settings> {
-        let exported = match group {
-            ConsumerGroup::Everywhere(settings) => {
-                return self
-                    .everywhere(existing)
-                    .into_iter()
-                    .map(|group| (group, settings.clone()))
-                    .collect();
-            }
-            ConsumerGroup::Exact(copies) => copies,
-        };
+    /// Assigns the exported copies to broker groups. The first one for each is kept.
+    fn merge(&self, exported: &Copies<Settings>, notes: &mut Vec<String>) -> Copies<Settings> {
         let mut copies = Copies::new();
         for (group, settings) in exported {
-            let kept = copies.entry(self.target_of(&group)).or_insert_with(|| settings.clone());
-            if *kept != settings {
+            if copies.entry(self.target_of(group)).or_insert_with(|| settings.clone()) != settings {
                 notes.push(format!(
                     "its copy in {group} has other settings than the one that it is merged with"
                 ));

@@ -1,5 +1,6 @@
 use clap::{Args, Command, FromArgMatches};
 use mq_protocol::cluster::{SubscriptionGroupInfo, TopicInfo};
+use mq_protocol::plan::Contents;
 use mq_protocol::v2::MessageType;
 use serde_json::{Value, json};
 
@@ -7,17 +8,13 @@ use super::*;
 use crate::metadata::{Queues, rocketmq};
 
 /// Returns broker groups `a` and `b`, each with the ordered consumer group `g` and 8 queues of the NORMAL topic `t`.
-fn catalog(permissions: [u32; 2]) -> Catalog {
-    let mut catalog = Catalog::default();
-    for (group, permission) in ["a", "b"].map(str::to_owned).into_iter().zip(permissions) {
+fn catalog(permissions: [u32; 2]) -> Inventory {
+    Inventory::new(["a", "b"].into_iter().zip(permissions).map(|(group, permission)| {
         let message_type = MessageType::Normal as u32;
-        let topic = TopicInfo { queues: 8, permission, message_type, ..Default::default() };
-        let ordered = SubscriptionGroupInfo { ordered: true, ..Default::default() };
-        catalog.topics.entry(name("t")).or_default().insert(group.clone(), topic);
-        catalog.consumer_groups.entry(name("g")).or_default().insert(group.clone(), ordered);
-        catalog.in_service.insert(group, permission == 4);
-    }
-    catalog
+        let topic = TopicInfo { name: "t".into(), queues: 8, permission, message_type, ..Default::default() };
+        let ordered = SubscriptionGroupInfo { name: "g".into(), ordered: true, ..Default::default() };
+        (group.to_owned(), Contents::new(group, vec![topic], vec![ordered]))
+    }))
 }
 
 fn name(name: &str) -> Name {
@@ -25,19 +22,15 @@ fn name(name: &str) -> Name {
 }
 
 /// Plans the only item of a RocketMQ file.
-fn plan(catalog: &Catalog, file: &Value, options: &str) -> Entry {
+fn plan(catalog: &Inventory, file: &Value, options: &str) -> Entry {
     plan_item(catalog, rocketmq::read(file).expect("a valid file"), options)
 }
 
-fn plan_item(catalog: &Catalog, mut definitions: Definitions, options: &str) -> Entry {
+fn plan_item(catalog: &Inventory, definitions: Definitions, options: &str) -> Entry {
     let arguments = ["import", "-"].into_iter().chain(options.split_whitespace());
     let matches = Import::augment_args(Command::new("import")).get_matches_from(arguments);
     let import = Import::from_arg_matches(&matches).expect("valid options");
-    let mut planner = Planner::new(&import, catalog, &definitions, true).expect("a planner");
-    match definitions.topics.pop() {
-        Some(topic) => planner.topic(topic),
-        None => planner.consumer_group(definitions.consumer_groups.remove(0)),
-    }
+    Planner::new(&import, catalog, &definitions).expect("a planner").entry(catalog, 0)
 }
 
 fn assert_requires(file: &Value, option: &str, change: &str) {
@@ -70,7 +63,7 @@ fn defaults_apply_only_to_new_topics() {
     let wider = json!([{ "topicName": "t", "readQueueNums": 12 }]);
     assert_eq!(plan(&catalog, &wider, "").details, ["a, b: queues from 8 to 12"]);
     assert_eq!(plan(&catalog, &json!([{ "topicName": "new" }]), "").details, ["a, b: NORMAL, 16 queues, RW"]);
-    catalog.in_service.insert("c".to_owned(), false);
+    catalog.groups.insert("c".to_owned(), Contents::default());
     assert_eq!(plan(&catalog, &list, "").details, ["c: NORMAL, 8 queues, R-"]);
 }
 

@@ -1,4 +1,4 @@
-//! `broker-group drain`: moves all sends away from a broker group and waits until its messages are consumed.
+//! Moves all sends away from a broker group and waits until its messages are consumed.
 //!
 //! Every pass starts from the state of the cluster, so a drain can be interrupted anywhere, and it also covers topics that
 //! are created meanwhile.
@@ -6,101 +6,90 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::Args;
-use mq_client::admin::{AdminError, MemberGroup};
 use mq_protocol::cluster::TopicInfo;
 use mq_protocol::feature_level::{TOPIC_PLACEMENT, from_wire};
+use mq_protocol::plan::{Contents, GroupState, Inventory, Name, WRITE, display};
 use tokio::time::{Instant, sleep};
 
-use super::backlog::{self, Backlog, Obstacle, obstacles};
-use super::inventory::{Contents, Editor, Name, Others, display, selector};
-use super::{rejected, warn_without_name_servers};
-use crate::error::{CliError, CliResult};
-use crate::options::{GlobalOptions, time_limit};
-use crate::output;
-use crate::progress::Progress;
-use crate::topics::attributes::{WRITE, is_fifo, is_read_only, is_writable};
+use super::editor::{Editor, Event, check_complete, in_service, is_placed_on};
+use super::obstacles::{Backlog, Obstacle, obstacles};
+use super::{OperationError, Result};
+use crate::admin::{Admin, AdminError, MemberGroup};
 
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the backlog is read while message groups are paused.
 const PAUSED_INTERVAL: Duration = Duration::from_millis(10);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Args)]
-pub(crate) struct DrainArguments {
-    /// Broker group
-    name: String,
-    /// Broker group for the topics that have no other writable copy [default: the first that is not read-only]
-    #[arg(long, value_name = "NAME")]
-    to: Option<String>,
-    /// How long to wait; then show what remains and exit with 4
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = time_limit)]
-    within: Duration,
-    /// Longest time for which the moving message groups of a FIFO topic reject sends in one attempt
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time_limit)]
-    max_pause: Duration,
+/// The options of [`Admin::drain`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct DrainOptions {
+    /// The broker group for the topics that have no other writable copy. Defaults to the first that is not read-only.
+    pub to: Option<String>,
+    /// How long to wait for the consumers. Defaults to 10 min.
+    pub within: Duration,
+    /// How long the moving message groups of a FIFO topic may reject sends in one attempt. Defaults to 5 s.
+    pub max_pause: Duration,
+}
+
+impl Default for DrainOptions {
+    fn default() -> Self {
+        Self { to: None, within: Duration::from_secs(600), max_pause: Duration::from_secs(5) }
+    }
 }
 
 struct Drain<'a> {
     editor: Editor<'a>,
-    arguments: &'a DrainArguments,
+    group: &'a str,
+    options: &'a DrainOptions,
     /// Since when each FIFO topic is watched, and how many of its messages were consumed then.
     watched: BTreeMap<Name, (Instant, u64)>,
-    /// The copy that this command may have made read-only without moving its message groups, and its former permission.
+    /// The copy that this drain may have made read-only without moving its message groups, and its former permission.
     paused: Option<(Name, u32)>,
     deadline: Instant,
 }
 
-pub(super) async fn run(options: &GlobalOptions, arguments: &DrainArguments) -> CliResult {
-    let (admin, group) = (options.admin()?, &arguments.name);
-    let deadline = Instant::now() + arguments.within;
-    warn_without_name_servers(&admin);
-    let editor = Editor { admin: &admin, options };
-    let mut drain = Drain { editor, arguments, watched: BTreeMap::new(), paused: None, deadline };
-    let result = repeat_passes(&mut drain).await;
-    match (drain.reopen().await, &drain.paused) {
-        (Err(error), Some((name, permission))) => Err(result.err().unwrap_or(error).with_note(&format!(
-            "topic {} may still reject sends in {group}; reopen it with `mqadmin topic create {} --broker-group \
-             {group} --perm {permission}`",
-            display(name),
-            selector("--topic", name)
-        ))),
-        _ => result,
+impl Admin {
+    /// Moves all sends away from a broker group and waits until its messages are consumed, like `mqadmin broker-group
+    /// drain`. Fails as unavailable if something remains after [`DrainOptions::within`]; repeat it to continue.
+    ///
+    /// Dropping the future can leave the message groups of a FIFO topic paused until the drain is repeated.
+    pub async fn drain(
+        &self,
+        broker_group: &str,
+        options: &DrainOptions,
+        on_event: impl Fn(Event<'_>) + Sync,
+    ) -> Result {
+        let after = |name, time| {
+            Instant::now()
+                .checked_add(time)
+                .ok_or_else(|| OperationError::invalid(format!("{name} is too long: {time:?}")))
+        };
+        let (deadline, _) = (
+            after("within", options.within)?,
+            after("max_pause", options.max_pause.saturating_add(options.within))?,
+        );
+        let (editor, group) = (Editor { admin: self, on_event: &on_event }, broker_group);
+        editor.warn_without_name_servers();
+        let mut drain = Drain { editor, group, options, watched: BTreeMap::new(), paused: None, deadline };
+        let result = drain.repeat_passes().await;
+        match (drain.reopen().await, &drain.paused) {
+            (Err(error), Some((name, permission))) => Err(result.err().unwrap_or(error).with_note(&format!(
+                "topic {} may still reject sends in {group}; reopen it with `mqadmin topic create {} --broker-group \
+                 {group} --perm {permission}`",
+                display(name),
+                selector("--topic", name)
+            ))),
+            _ => result,
+        }
     }
 }
 
-async fn repeat_passes(drain: &mut Drain<'_>) -> CliResult {
-    let (options, arguments, deadline) = (drain.editor.options, drain.arguments, drain.deadline);
-    let group = &arguments.name;
-    let (mut next_progress, mut is_first) = (Instant::now() + PROGRESS_INTERVAL, true);
-    let progress = Progress::start(format!("draining {group}"));
-    loop {
-        // The last pass only reads, so that the table is current.
-        let is_last = !std::mem::take(&mut is_first) && Instant::now() >= deadline;
-        let pass = drain.pass(!is_last).await;
-        if let Ok(remaining) = &pass {
-            progress.set_detail(format!("{} items remain", remaining.len()));
-        }
-        match pass {
-            Ok(remaining) if remaining.is_empty() => return backlog::print(options, group, &remaining),
-            Ok(remaining) if is_last => {
-                backlog::print(options, group, &remaining)?;
-                let within = humantime::format_duration(arguments.within);
-                return Err(CliError::unavailable(format!(
-                    "{group} is not drained after {within}; repeat the command to continue"
-                )));
-            }
-            Ok(remaining) if Instant::now() >= next_progress => {
-                backlog::print(options, group, &remaining)?;
-                next_progress = Instant::now() + PROGRESS_INTERVAL;
-            }
-            Ok(_) => {}
-            Err(error) if !is_last && error.exit_code() == CliError::unavailable("").exit_code() => {
-                output::warning(error)
-            }
-            Err(error) => return Err(error),
-        }
-        sleep(PASS_INTERVAL).await;
+/// Returns the options that select a topic or consumer group, for a command in an error message.
+fn selector(option: &str, (namespace, name): &Name) -> String {
+    match namespace.is_empty() {
+        true => format!("{option} {name}"),
+        false => format!("{option} {name} --namespace {namespace}"),
     }
 }
 
@@ -114,16 +103,16 @@ fn is_short_pause(backlog: u64, consumed: u64, watched: Duration, max_pause: Dur
 }
 
 /// Fails if a consumer group that is ordered in the drained group would receive `topic` out of order from `to`.
-fn check_order(topic: &Name, own: &Contents, to: &str, others: &Others) -> CliResult {
+fn check_order(topic: &Name, own: &Contents, to: &str, others: &Inventory) -> Result {
     let is_unordered = |name: &Name| {
         others
-            .0
+            .groups
             .get(to)
             .and_then(|contents| contents.consumer_groups.get(name))
             .is_some_and(|copy| !copy.ordered)
     };
     match own.consumer_groups.iter().find(|(name, info)| info.ordered && is_unordered(name)) {
-        Some((name, _)) => Err(rejected(format!(
+        Some((name, _)) => Err(OperationError::rejected(format!(
             "FIFO topic {} cannot move to {to}, where consumer group {} is not ordered; run `mqadmin group create {} \
              --ordered true`",
             display(topic),
@@ -135,36 +124,63 @@ fn check_order(topic: &Name, own: &Contents, to: &str, others: &Others) -> CliRe
 }
 
 impl Drain<'_> {
-    /// Returns what remained at the start of the pass.
-    async fn pass(&mut self, make_changes: bool) -> CliResult<Vec<Obstacle>> {
-        let (admin, group) = (self.editor.admin, self.arguments.name.as_str());
-        self.reopen().await?;
-        let others = Others::read(admin, group).await?;
-        let own = Contents::read(admin, group).await?;
-        if !admin.has_name_servers() {
-            others.check_complete(group, Some(&own))?;
+    async fn repeat_passes(&mut self) -> Result {
+        let mut is_first = true;
+        loop {
+            // The last pass only reads, so that the obstacles are current.
+            let is_last = !std::mem::take(&mut is_first) && Instant::now() >= self.deadline;
+            match self.pass(!is_last).await {
+                Ok(obstacles) => {
+                    let is_final = is_last || obstacles.is_empty();
+                    (self.editor.on_event)(Event::Remaining { obstacles: &obstacles, is_final });
+                    if obstacles.is_empty() {
+                        return Ok(());
+                    }
+                    if is_last {
+                        return Err(OperationError::unavailable(format!(
+                            "{} is not drained after {:?}; repeat the drain to continue",
+                            self.group, self.options.within
+                        )));
+                    }
+                }
+                Err(error) if !is_last && matches!(error.cause(), AdminError::Unavailable(_)) => {
+                    (self.editor.on_event)(Event::Warning(&error.to_string()));
+                }
+                Err(error) => return Err(error),
+            }
+            sleep(PASS_INTERVAL).await;
         }
-        let others = others.in_service(self.arguments.to.as_deref());
+    }
+
+    /// Returns what remained at the start of the pass.
+    async fn pass(&mut self, make_changes: bool) -> Result<Vec<Obstacle>> {
+        let (admin, group) = (self.editor.admin, self.group);
+        self.reopen().await?;
+        let others = self.editor.read_others(group).await?;
+        let own = self.editor.read(group).await?;
+        if !admin.has_name_servers() {
+            check_complete(&others, group, Some(&own))?;
+        }
+        let others = in_service(others, self.options.to.as_deref());
         let mut backlog = Backlog::read(admin, group, &others).await?;
         let remaining = obstacles(group, &own, &others, &backlog);
         if !make_changes || self.prepare(&own, &others).await? {
             return Ok(remaining);
         }
-        for (name, topic) in own.topics.iter().filter(|(_, topic)| !is_fifo(topic) && is_writable(topic)) {
+        for (name, topic) in own.topics.iter().filter(|(_, topic)| !topic.takes_fifo() && topic.is_writable())
+        {
             self.editor.set_permission(group, name, topic.permission & !WRITE).await?;
         }
         for name in others.topic_names() {
             let Some(topic) = own.topics.get(name) else {
-                if let Some((_, copy)) =
-                    others.copies(name).first().filter(|_| others.is_placed_on(name, group))
-                {
+                if let Some(copy) = others.model(name).filter(|_| is_placed_on(&others, name, group)) {
                     // The topic may be in the middle of its creation. A read-only copy keeps messages out.
-                    let closed = TopicInfo { permission: copy.permission & !WRITE, ..(*copy).clone() };
+                    let closed = TopicInfo { permission: copy.permission & !WRITE, ..copy.clone() };
                     self.editor.copy_topic(name, &closed, group).await?;
                 }
                 continue;
             };
-            if is_fifo(topic) {
+            if topic.takes_fifo() {
                 let result = self.move_message_groups(name, topic, &others, &mut backlog).await;
                 self.reopen().await?;
                 result?;
@@ -178,15 +194,15 @@ impl Drain<'_> {
         &mut self,
         name: &Name,
         topic: &TopicInfo,
-        others: &Others,
+        others: &Inventory,
         backlog: &mut Backlog,
-    ) -> CliResult {
-        let is_drained = match is_writable(topic) {
+    ) -> Result {
+        let is_drained = match topic.is_writable() {
             true => self.pause(name, topic, backlog).await?,
             false => backlog.unconsumed(name) == 0,
         };
         if is_drained {
-            self.editor.hand_over(&self.arguments.name, name, Some(topic), others).await?;
+            self.editor.hand_over(self.group, name, Some(topic), others).await?;
             self.paused = None;
         }
         Ok(())
@@ -194,40 +210,42 @@ impl Drain<'_> {
 
     /// Lets a paused copy take sends again. This is safe after a failed hand-over too, because the copy gives up its
     /// message groups before another one takes them.
-    async fn reopen(&mut self) -> CliResult {
+    async fn reopen(&mut self) -> Result {
         if let Some((name, permission)) = &self.paused {
-            self.editor.set_permission(&self.arguments.name, name, *permission).await?;
+            self.editor.set_permission(self.group, name, *permission).await?;
             self.paused = None;
         }
         Ok(())
     }
 
     /// Gives every topic and consumer group a place in another broker group. Returns whether a topic changed.
-    async fn prepare(&self, own: &Contents, others: &Others) -> CliResult<bool> {
-        let group = self.arguments.name.as_str();
-        if others.0.is_empty() {
-            return Err(rejected(format!("{group} is the only broker group; add another one first")));
+    async fn prepare(&self, own: &Contents, others: &Inventory) -> Result<bool> {
+        let group = self.group;
+        if others.groups.is_empty() {
+            return Err(OperationError::rejected(format!(
+                "{group} is the only broker group; add another one first"
+            )));
         }
-        if let Some(to) = self.arguments.to.as_ref().filter(|to| !others.0.contains_key(*to)) {
-            let names = others.0.keys().cloned().collect::<Vec<_>>().join(", ");
-            return Err(CliError::usage(format!("--to {to} must be another broker group: {names}")));
+        if let Some(to) = self.options.to.as_ref().filter(|to| !others.groups.contains_key(*to)) {
+            let names = others.groups.keys().cloned().collect::<Vec<_>>().join(", ");
+            return Err(OperationError::invalid(format!("--to {to} must be another broker group: {names}")));
         }
         let mut copies = Vec::new();
         for (name, topic) in &own.topics {
-            if !others.copies(name).iter().any(|(_, copy)| is_writable(copy) || !is_writable(topic)) {
+            if !others.topic(name).iter().any(|(_, copy)| copy.is_writable() || !topic.is_writable()) {
                 copies.push((name, topic, self.destination(name, others)?));
             }
         }
-        for (name, _) in own.topics.iter().filter(|(_, topic)| is_fifo(topic)) {
+        for (name, _) in own.topics.iter().filter(|(_, topic)| topic.takes_fifo()) {
             let planned = copies.iter().filter(|(copied, ..)| *copied == name).map(|(.., to)| *to);
-            for to in others.copies(name).into_iter().map(|(other, _)| other).chain(planned) {
+            for to in others.topic(name).into_iter().map(|(other, _)| other).chain(planned) {
                 check_order(name, own, to, others)?;
             }
         }
-        if own.topics.values().any(is_fifo) {
+        if own.topics.values().any(TopicInfo::takes_fifo) {
             self.require_placements(others).await?;
         }
-        for (other, contents) in &others.0 {
+        for (other, contents) in &others.groups {
             for (name, info) in
                 own.consumer_groups.iter().filter(|(name, _)| !contents.consumer_groups.contains_key(*name))
             {
@@ -236,8 +254,8 @@ impl Drain<'_> {
         }
         // Without a placement, the groups that have a topic decide where a message group goes, and a new copy would move some.
         let mut has_placed = false;
-        for (name, topic) in own.topics.iter().filter(|(_, topic)| is_fifo(topic)) {
-            let mut all = others.copies(name);
+        for (name, topic) in own.topics.iter().filter(|(_, topic)| topic.takes_fifo()) {
+            let mut all = others.topic(name);
             all.push((group, topic));
             has_placed |= self.editor.store_placement(name, &all).await?;
         }
@@ -247,10 +265,10 @@ impl Drain<'_> {
         Ok(has_placed || !copies.is_empty())
     }
 
-    fn destination<'o>(&self, name: &Name, others: &'o Others) -> CliResult<&'o str> {
-        let mut candidates = others.0.iter().filter(|(other, contents)| {
+    fn destination<'o>(&self, name: &Name, others: &'o Inventory) -> Result<&'o str> {
+        let mut candidates = others.groups.iter().filter(|(other, contents)| {
             let wanted =
-                self.arguments.to.as_ref().map_or(!is_read_only(contents.topics.values()), |to| to == *other);
+                self.options.to.as_ref().map_or(contents.state != GroupState::ReadOnly, |to| to == *other);
             wanted && !contents.topics.contains_key(name)
         });
         let text = || {
@@ -259,12 +277,12 @@ impl Drain<'_> {
                 display(name)
             )
         };
-        candidates.next().map(|(other, _)| other.as_str()).ok_or_else(|| rejected(text()))
+        candidates.next().map(|(other, _)| other.as_str()).ok_or_else(|| OperationError::rejected(text()))
     }
 
     /// Fails unless all groups store placements.
-    async fn require_placements(&self, others: &Others) -> CliResult {
-        let brokers = others.0.keys().chain([&self.arguments.name]).cloned().map(MemberGroup::Broker);
+    async fn require_placements(&self, others: &Inventory) -> Result {
+        let brokers = others.groups.keys().cloned().chain([self.group.to_owned()]).map(MemberGroup::Broker);
         for group in brokers.chain([MemberGroup::Name]) {
             let status = match self.editor.admin.members(&group).await {
                 // The cluster has no name servers.
@@ -273,7 +291,7 @@ impl Drain<'_> {
             };
             let level = from_wire(status.feature_level);
             if level < TOPIC_PLACEMENT {
-                return Err(rejected(format!(
+                return Err(OperationError::rejected(format!(
                     "moving a FIFO topic requires feature level {TOPIC_PLACEMENT}, but {} is at {level}; run `mqadmin \
                      feature-level raise`",
                     status.group
@@ -285,16 +303,12 @@ impl Drain<'_> {
 
     /// Makes a FIFO topic read-only once its consumers have nearly caught up, and returns whether they then finished in
     /// time. The caller must hand the topic over or reopen it.
-    async fn pause(&mut self, name: &Name, topic: &TopicInfo, backlog: &mut Backlog) -> CliResult<bool> {
-        let DrainArguments { name: group, max_pause, .. } = self.arguments;
+    async fn pause(&mut self, name: &Name, topic: &TopicInfo, backlog: &mut Backlog) -> Result<bool> {
+        let (group, max_pause) = (self.group, self.options.max_pause);
         let (editor, now, consumed) = (self.editor, Instant::now(), backlog.consumed(name));
         let (since, before) = *self.watched.entry(name.clone()).or_insert((now, consumed));
-        let is_short = is_short_pause(
-            backlog.unconsumed(name),
-            consumed.saturating_sub(before),
-            now - since,
-            *max_pause,
-        );
+        let is_short =
+            is_short_pause(backlog.unconsumed(name), consumed.saturating_sub(before), now - since, max_pause);
         if !is_short || now >= self.deadline {
             return Ok(false);
         }
@@ -303,7 +317,7 @@ impl Drain<'_> {
             loop {
                 backlog.set_topics(editor.admin.backlog(group).await?);
                 if backlog.unconsumed(name) == 0 {
-                    return CliResult::Ok(true);
+                    return Result::Ok(true);
                 }
                 sleep(PAUSED_INTERVAL).await;
             }
@@ -311,7 +325,7 @@ impl Drain<'_> {
         // Recorded first, because a request that fails may still have taken effect.
         self.paused = Some((name.clone(), topic.permission));
         editor.set_permission(group, name, topic.permission & !WRITE).await?;
-        tokio::time::timeout_at(now + *max_pause, consume).await.unwrap_or(Ok(false))
+        tokio::time::timeout_at(now + max_pause, consume).await.unwrap_or(Ok(false))
     }
 }
 
@@ -324,13 +338,17 @@ mod tests {
     #[test]
     fn an_ordered_consumer_group_must_stay_ordered() {
         let contents = |ordered: Option<bool>| {
-            let info = ordered.map(|ordered| SubscriptionGroupInfo { ordered, ..Default::default() });
-            let consumer_groups =
-                info.map(|info| (("ns".to_owned(), "g".to_owned()), info)).into_iter().collect();
-            Contents { consumer_groups, ..Contents::default() }
+            let (namespace, name) = ("ns".to_owned(), "g".to_owned());
+            let info = ordered.map(|ordered| SubscriptionGroupInfo {
+                namespace,
+                name,
+                ordered,
+                ..Default::default()
+            });
+            Contents::new("a", Vec::new(), Vec::from_iter(info))
         };
         let check = |here, there| {
-            let others = Others([("b".to_owned(), contents(there))].into());
+            let others = Inventory::new([("b".to_owned(), contents(there))]);
             check_order(&Name::default(), &contents(Some(here)), "b", &others)
         };
         let error = check(true, Some(false)).expect_err("it would lose its order").to_string();

@@ -1,67 +1,74 @@
-//! `broker-group retire`: takes a drained broker group out of the cluster.
+//! Takes a drained broker group out of the cluster.
 
 use std::time::Duration;
 
-use clap::Args;
-use mq_client::admin::{Admin, AdminError, MemberGroup};
 use mq_protocol::cluster::{DeleteTopicRequest, PutSubscriptionGroupRequest};
 use mq_protocol::feature_level::{FORGET_BROKER_GROUP, from_wire};
+use mq_protocol::plan::{Name, WRITE, display, is_derived};
 
-use super::backlog::{self, Backlog, obstacles};
-use super::inventory::{Contents, Editor, Name, Others, display};
-use super::{rejected, report, warn_without_name_servers};
-use crate::error::{CliError, CliResult};
-use crate::options::GlobalOptions;
-use crate::output;
-use crate::topics::attributes::{WRITE, is_derived, is_writable};
+use super::editor::{Editor, Event, check_complete, in_service};
+use super::obstacles::{Backlog, obstacles};
+use super::{OperationError, Result};
+use crate::admin::{Admin, AdminError, MemberGroup};
 
 /// Longer than a broker group's heartbeat interval.
 const CONFIRM_AFTER: Duration = Duration::from_millis(1_500);
 /// A report that was already on its way can register the group once more.
 const FORGET_ATTEMPTS: usize = 3;
 
-#[derive(Debug, Args)]
-pub(crate) struct RetireArguments {
-    /// Broker group
-    name: String,
-    /// Retire a group that is not drained or does not respond. Its messages are lost, and so are the topics and consumer
-    /// groups that exist nowhere else
-    #[arg(long)]
-    accept_data_loss: bool,
+/// The options of [`Admin::retire`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RetireOptions {
+    /// Retire a broker group that is not drained or does not respond. Its messages are lost, and so are the topics and
+    /// consumer groups that exist nowhere else.
+    pub accept_data_loss: bool,
 }
 
-pub(super) async fn run(options: &GlobalOptions, arguments: &RetireArguments) -> CliResult {
-    let (admin, group) = (&options.admin()?, arguments.name.as_str());
-    let editor = Editor { admin, options };
-    warn_without_name_servers(admin);
-    let others = Others::read(admin, group).await?;
+impl Admin {
+    /// Deletes the topics of a drained broker group and removes it from the name servers, like `mqadmin broker-group
+    /// retire`. Is rejected unless the group is drained.
+    pub async fn retire(
+        &self,
+        broker_group: &str,
+        options: &RetireOptions,
+        on_event: impl Fn(Event<'_>) + Sync,
+    ) -> Result {
+        retire(Editor { admin: self, on_event: &on_event }, broker_group, options).await
+    }
+}
+
+async fn retire(editor: Editor<'_>, group: &str, options: &RetireOptions) -> Result {
+    let Editor { admin, on_event } = editor;
+    editor.warn_without_name_servers();
+    let others = editor.read_others(group).await?;
     check_name_servers(admin).await?;
-    let own = match Contents::read(admin, group).await {
-        Err(error @ (AdminError::Unavailable(_) | AdminError::NotFound(_))) if arguments.accept_data_loss => {
-            output::warning(format!("{group} keeps its topics and must never run again: {error}"));
+    let own = match editor.read(group).await {
+        Err(error @ (AdminError::Unavailable(_) | AdminError::NotFound(_))) if options.accept_data_loss => {
+            on_event(Event::Warning(&format!("{group} keeps its topics and must never run again: {error}")));
             None
         }
         result => Some(result?),
     };
     if !admin.has_name_servers() {
-        others.check_complete(group, own.as_ref())?;
+        check_complete(&others, group, own.as_ref())?;
     }
-    let others = others.in_service(None);
-    if others.0.is_empty() {
-        return Err(rejected(format!("{group} is the only broker group")));
+    let others = in_service(others, None);
+    if others.groups.is_empty() {
+        return Err(OperationError::rejected(format!("{group} is the only broker group")));
     }
     let mut topics = Vec::new();
     if let Some(own) = &own {
         let backlog = Backlog::read(admin, group, &others).await?;
         let remaining = obstacles(group, own, &others, &backlog);
         if !remaining.is_empty() {
-            backlog::print(options, group, &remaining)?;
-            if !arguments.accept_data_loss {
+            on_event(Event::Remaining { obstacles: &remaining, is_final: true });
+            if !options.accept_data_loss {
                 let next = format!("run `mqadmin broker-group drain {group}`, or pass --accept-data-loss");
-                return Err(rejected(format!("{group} is not drained; {next}")));
+                return Err(OperationError::rejected(format!("{group} is not drained; {next}")));
             }
         }
-        for (name, topic) in own.topics.iter().filter(|(_, topic)| is_writable(topic)) {
+        for (name, topic) in own.topics.iter().filter(|(_, topic)| topic.is_writable()) {
             editor.set_permission(group, name, topic.permission & !WRITE).await?;
         }
         // A topic that has appeared since `own` was read still takes sends, and stays.
@@ -79,19 +86,19 @@ pub(super) async fn run(options: &GlobalOptions, arguments: &RetireArguments) ->
     }
     let next = "remove its [[broker.group]] table from each member's settings and restart the members one at a time, or \
                 stop those that have no other group";
-    report(options, group, &format!("retired; {next}"));
+    editor.report(group, &format!("retired; {next}"));
     Ok(())
 }
 
 /// Fails if the name servers cannot forget a group.
-async fn check_name_servers(admin: &Admin) -> CliResult {
+async fn check_name_servers(admin: &Admin) -> Result {
     if !admin.has_name_servers() {
         return Ok(());
     }
     match admin.members(&MemberGroup::Name).await {
         Err(error) => Err(error.into()),
         Ok(status) if from_wire(status.feature_level) >= FORGET_BROKER_GROUP => Ok(()),
-        Ok(status) => Err(rejected(format!(
+        Ok(status) => Err(OperationError::rejected(format!(
             "the name servers are at feature level {}, but {FORGET_BROKER_GROUP} is required; run `mqadmin \
              feature-level raise --nameServers`",
             from_wire(status.feature_level)
@@ -100,18 +107,19 @@ async fn check_name_servers(admin: &Admin) -> CliResult {
 }
 
 /// Deletes the topics, and marks the group so that it stops serving and registering.
-async fn close(Editor { admin, options }: Editor<'_>, group: &str, topics: &[Name]) -> CliResult {
+async fn close(editor: Editor<'_>, group: &str, topics: &[Name]) -> Result {
+    let admin = editor.admin;
     for topic in topics {
         let (namespace, name) = topic.clone();
         match admin.delete_topic(DeleteTopicRequest { group: group.to_owned(), namespace, name }).await {
             Ok(_) | Err(AdminError::NotFound(_)) => {
-                report(options, group, &format!("deleted topic {}", display(topic)))
+                editor.report(group, &format!("deleted topic {}", display(topic)))
             }
             Err(error) => return Err(error.into()),
         }
     }
     if let Some(topic) = admin.topics(group, false).await?.first() {
-        return Err(rejected(format!(
+        return Err(OperationError::rejected(format!(
             "topic {} was created in {group} meanwhile; drain it again",
             topic.name
         )));
@@ -127,7 +135,7 @@ async fn close(Editor { admin, options }: Editor<'_>, group: &str, topics: &[Nam
 }
 
 /// Deletes the group's registration and confirms that it stays deleted.
-async fn forget(admin: &Admin, group: &str) -> CliResult {
+async fn forget(admin: &Admin, group: &str) -> Result {
     for _ in 0..FORGET_ATTEMPTS {
         match admin.forget_broker_group(group).await {
             Ok(()) | Err(AdminError::NotFound(_)) => tokio::time::sleep(CONFIRM_AFTER).await,
@@ -137,5 +145,5 @@ async fn forget(admin: &Admin, group: &str) -> CliResult {
             return Ok(());
         }
     }
-    Err(CliError::failed(format!("{group} registers again, because it has a topic; drain it again")))
+    Err(OperationError::failed(format!("{group} registers again, because it has a topic; drain it again")))
 }

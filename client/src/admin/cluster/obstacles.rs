@@ -3,16 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
-use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::{ListDeadLettersRequest, ListDeadLettersResponse, TopicBacklog};
 use mq_protocol::names::DEAD_LETTER_PREFIX;
-use serde_json::json;
+use mq_protocol::plan::{Contents, Inventory, Name, display};
 
-use super::inventory::{Contents, Name, Others, display};
-use crate::error::CliResult;
-use crate::options::GlobalOptions;
-use crate::output;
-use crate::topics::attributes::is_writable;
+use super::editor::is_placed_on;
+use crate::admin::{Admin, AdminError};
 
 /// The backlog of one broker group.
 #[derive(Debug, Default)]
@@ -23,15 +19,15 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) async fn read(admin: &Admin, group: &str, others: &Others) -> Result<Self, AdminError> {
-        let elsewhere = try_join_all(others.0.keys().map(|other| admin.backlog(other))).await?;
+    pub(super) async fn read(admin: &Admin, group: &str, others: &Inventory) -> Result<Self, AdminError> {
+        let elsewhere = try_join_all(others.groups.keys().map(|other| admin.backlog(other))).await?;
         let mut backlog = Self::default();
         backlog.add_consumers(elsewhere.iter().flatten());
-        backlog.set_topics(read_topics(admin, group).await?);
+        backlog.set_topics(read_backlog(admin, group).await?);
         Ok(backlog)
     }
 
-    pub(super) fn add_consumers<'a>(&mut self, topics: impl Iterator<Item = &'a TopicBacklog>) {
+    fn add_consumers<'a>(&mut self, topics: impl Iterator<Item = &'a TopicBacklog>) {
         for topic in topics {
             let consumers =
                 topic.consumers.iter().map(|consumer| (consumer.namespace.clone(), consumer.name.clone()));
@@ -67,8 +63,24 @@ impl Backlog {
     }
 }
 
+/// Returns the number of messages that each of these broker groups has yet to deliver.
+#[must_use]
+pub fn backlog_totals(groups: Vec<Vec<TopicBacklog>>) -> Vec<u64> {
+    let mut backlog = Backlog::default();
+    backlog.add_consumers(groups.iter().flatten());
+    let total = |topics| {
+        backlog.set_topics(topics);
+        backlog
+            .topics
+            .iter()
+            .map(|(name, topic)| backlog.unconsumed(name) + topic.delayed + topic.open_transactions)
+            .sum()
+    };
+    groups.into_iter().map(total).collect()
+}
+
 /// Returns the backlog of each topic in a broker group, without the dead letters that have been redriven.
-pub(super) async fn read_topics(admin: &Admin, group: &str) -> Result<Vec<TopicBacklog>, AdminError> {
+pub async fn read_backlog(admin: &Admin, group: &str) -> Result<Vec<TopicBacklog>, AdminError> {
     let topics = admin.backlog(group).await?;
     let mut with_redriven = BTreeMap::new();
     for topic in &topics {
@@ -131,16 +143,19 @@ fn exclude_redriven(
 }
 
 /// One reason why a broker group is not drained.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Obstacle {
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Obstacle {
     /// A topic or consumer group.
-    name: String,
-    reason: String,
-    messages: Option<u64>,
+    pub name: String,
+    /// Why it remains.
+    pub reason: String,
+    /// The number of messages concerned, if any are.
+    pub messages: Option<u64>,
 }
 
 /// Returns the obstacles to retiring `group`. `own` must be older than `backlog`: then nothing arrives unnoticed.
-pub(super) fn obstacles(group: &str, own: &Contents, others: &Others, backlog: &Backlog) -> Vec<Obstacle> {
+pub(super) fn obstacles(group: &str, own: &Contents, others: &Inventory, backlog: &Backlog) -> Vec<Obstacle> {
     let mut found = Vec::new();
     let mut add = |name: &Name, reason: &str, messages: Option<u64>| {
         if messages != Some(0) {
@@ -159,39 +174,22 @@ pub(super) fn obstacles(group: &str, own: &Contents, others: &Others, backlog: &
         add(name, "in open transactions", Some(topic.open_transactions));
     }
     for (name, topic) in &own.topics {
-        if is_writable(topic) {
+        if topic.is_writable() {
             add(name, "still takes sends", None);
         }
-        if others.copies(name).is_empty() {
+        if others.topic(name).is_empty() {
             add(name, "topic exists in no other broker group", None);
         }
     }
-    for name in others.topic_names().into_iter().filter(|name| others.is_placed_on(name, group)) {
+    for name in others.topic_names().into_iter().filter(|name| is_placed_on(others, name, group)) {
         add(name, "its message groups have not moved", None);
     }
     for name in own.consumer_groups.keys() {
-        if !others.0.values().any(|other| other.consumer_groups.contains_key(name)) {
+        if !others.groups.values().any(|other| other.consumer_groups.contains_key(name)) {
             add(name, "consumer group exists in no other broker group", None);
         }
     }
     found
-}
-
-pub(super) fn print(options: &GlobalOptions, group: &str, obstacles: &[Obstacle]) -> CliResult {
-    if options.json {
-        let value = |Obstacle { name, reason, messages }: &Obstacle| json!({ "name": name, "reason": reason, "messages": messages });
-        let remaining: Vec<_> = obstacles.iter().map(value).collect();
-        return output::json(
-            &json!({ "broker_group": group, "drained": obstacles.is_empty(), "remaining": remaining }),
-        );
-    }
-    if obstacles.is_empty() {
-        return output::line(format!("{group}: drained; next: mqadmin broker-group retire {group}"));
-    }
-    let row = |Obstacle { name, reason, messages }: &Obstacle| {
-        vec![name.clone(), messages.map_or_else(|| "-".to_owned(), |count| count.to_string()), reason.clone()]
-    };
-    output::table(&["NAME", "MESSAGES", "REMAINS BECAUSE"], obstacles.iter().map(row).collect())
 }
 
 #[cfg(test)]
@@ -234,7 +232,7 @@ mod tests {
             topic("orders", 9, &[("done", 0), ("slow", 3)]),
             TopicBacklog { delayed: 4, open_transactions: 5, ..topic("pending", 0, &[]) },
         ]);
-        let found = obstacles("a", &Contents::default(), &Others::default(), &backlog);
+        let found = obstacles("a", &Contents::default(), &Inventory::default(), &backlog);
         let found: Vec<_> =
             found.iter().map(|found| (found.name.as_str(), found.messages.unwrap_or(0))).collect();
         assert_eq!(found, [("%DLQ%done", 2), ("orders", 9), ("orders", 3), ("pending", 4), ("pending", 5)]);

@@ -4,61 +4,49 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join_all, select_ok};
-use mq_client::Cause;
-use mq_client::admin::{Admin, AdminError, BrokerGroupEntry, GroupView};
 use mq_protocol::cluster::QueueOffsetsRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::error::{CliError, CliResult};
-use crate::options::GlobalOptions;
-use crate::output;
+use super::{OperationError, Result};
+use crate::admin::{Admin, AdminError, BrokerGroupEntry, ClusterStatus, GroupView};
+use crate::error::Cause;
 
 /// How often to check whether a broker group that has not responded is down.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The broker groups that a command works on.
+/// The broker groups that an operation works on.
 #[derive(Clone)]
-pub(crate) struct BrokerGroups {
-    pub(crate) admin: Admin,
+pub struct BrokerGroups {
+    pub admin: Admin,
     entries: Vec<BrokerGroupEntry>,
     /// Whether to wait for a broker group that is down until the timeout.
     patient: bool,
 }
 
 /// The responses of several broker groups.
-pub(crate) struct Survey<T> {
-    pub(crate) found: Vec<(String, T)>,
+pub struct Survey<T> {
+    pub found: Vec<(String, T)>,
     /// The error of a broker group that does not have the requested object.
-    pub(crate) not_found: Option<AdminError>,
-    pub(crate) gaps: Gaps,
+    pub not_found: Option<AdminError>,
+    pub gaps: Gaps,
 }
 
 /// The broker groups whose request failed.
 #[derive(Clone, Default)]
-pub(crate) struct Gaps(Vec<Gap>);
+pub struct Gaps(Vec<Gap>);
 
 #[derive(Clone)]
 struct Gap {
     group: BrokerGroupEntry,
     error: AdminError,
-    /// The broker group is known to have the topic in question.
-    has_topic: bool,
 }
 
 impl BrokerGroups {
-    /// Returns the broker groups in `named`, or all of them if it is empty.
-    pub(crate) async fn list(options: &GlobalOptions, named: &[String]) -> CliResult<Self> {
-        Self::including(options, named).await?.select(named)
-    }
-
     /// Returns all broker groups, which must include those in `named`.
-    pub(crate) async fn including(options: &GlobalOptions, named: &[String]) -> CliResult<Self> {
-        let admin = options.admin()?;
-        // A command that names a broker group or a timeout also waits for servers that are starting.
-        let waits = options.timeout.is_some() || !named.is_empty();
-        let deadline = Instant::now() + options.timeout.unwrap_or(DEFAULT_TIMEOUT);
+    pub async fn including(admin: Admin, named: &[String], patient: bool) -> Result<Self> {
+        // A caller that names a broker group or a timeout also waits for servers that are starting.
+        let (waits, deadline) = (patient || !named.is_empty(), admin.deadline()?);
         let entries = loop {
             let result = admin.broker_groups().await;
             let retry = match &result {
@@ -72,21 +60,13 @@ impl BrokerGroups {
             }
             sleep(RETRY_INTERVAL).await;
         };
-        let all = Self { admin, entries, patient: options.timeout.is_some() };
-        if let (Some(brokers), None) = (&options.broker, &options.namesrv) {
-            all.warn_of_silent_brokers(brokers).await;
-        }
+        let all = Self { admin, entries, patient };
         all.check_names(named)?;
         Ok(all)
     }
 
     /// Returns the broker groups that one broker is configured with, including those that do not run there.
-    pub(crate) async fn hosted_by(
-        options: &GlobalOptions,
-        address: &str,
-        named: &[String],
-    ) -> CliResult<Self> {
-        let admin = options.admin()?;
+    pub async fn hosted_by(admin: Admin, address: &str, named: &[String]) -> Result<Self> {
         let (started, absent) =
             tokio::join!(admin.broker_status(address, ""), admin.broker_status(address, "*"));
         let names: BTreeSet<_> =
@@ -95,53 +75,74 @@ impl BrokerGroups {
         Self { admin, entries: names.into_iter().map(entry).collect(), patient: true }.select(named)
     }
 
+    /// Returns the broker groups that have a leader in `status`.
+    pub fn with_leader(admin: Admin, status: &ClusterStatus) -> Self {
+        let entry = |group: &GroupView| BrokerGroupEntry {
+            name: group.name.clone(),
+            leader_id: 0,
+            term: 0,
+            members: group.members.iter().map(|view| view.member.clone()).collect(),
+            lost: false,
+        };
+        let led = status.broker_groups.iter().filter(|group| group.leader().is_some());
+        Self { admin, entries: led.map(entry).collect(), patient: false }
+    }
+
     /// Narrows the selection to `named`, unless that is empty.
-    pub(crate) fn select(mut self, named: &[String]) -> CliResult<Self> {
+    pub fn select(mut self, named: &[String]) -> Result<Self> {
         self.check_names(named)?;
         self.entries.retain(|entry| named.is_empty() || named.contains(&entry.name));
         Ok(self)
     }
 
-    fn check_names(&self, named: &[String]) -> CliResult {
+    fn check_names(&self, named: &[String]) -> Result {
         let names = self.names();
         if names.is_empty() {
-            return Err(CliError::unavailable("no broker group is registered yet"));
+            return Err(OperationError::unavailable("no broker group is registered yet".to_owned()));
         }
         named.iter().find(|name| !names.contains(name)).map_or(Ok(()), |unknown| {
-            Err(CliError::not_found(format!("unknown broker group {unknown:?}; found: {}", names.join(", "))))
+            Err(OperationError::not_found(format!(
+                "unknown broker group {unknown:?}; found: {}",
+                names.join(", ")
+            )))
         })
     }
 
     /// Leaves out the broker groups that have already failed.
-    pub(crate) fn without(mut self, gaps: &Gaps) -> Self {
+    pub fn without(mut self, gaps: &Gaps) -> Self {
         self.entries.retain(|entry| !gaps.contains(&entry.name));
         self
     }
 
     /// Returns whether all broker groups that respond have reached a feature level.
-    pub(crate) async fn have_level(&self, level: u32) -> bool {
+    pub async fn have_level(&self, level: u32) -> bool {
         let views = join_all(self.entries.iter().map(|entry| self.admin.broker_group_status(entry))).await;
         views.iter().filter_map(GroupView::feature_level).all(|reached| reached >= level)
     }
 
-    pub(crate) fn entries(&self) -> &[BrokerGroupEntry] {
+    pub fn entries(&self) -> &[BrokerGroupEntry] {
         &self.entries
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub fn names(&self) -> Vec<String> {
         self.entries.iter().map(|entry| entry.name.clone()).collect()
     }
 
     /// Runs `request` for all broker groups concurrently. One that is down does not hold up the results of the others.
-    pub(crate) async fn ask<T>(
+    pub async fn ask<T>(&self, request: impl AsyncFn(&Admin, String) -> Result<T, AdminError>) -> Survey<T> {
+        self.ask_each(|group| request(&self.admin, group)).await
+    }
+
+    /// Like [`Self::ask`], with a future that the compiler can prove `Send`.
+    pub(super) async fn ask_each<T, F: Future<Output = Result<T, AdminError>>>(
         &self,
-        request: impl AsyncFn(&Admin, String) -> Result<T, AdminError>,
+        request: impl Fn(String) -> F,
     ) -> Survey<T> {
         let (impatient, request) = (!self.patient && self.entries.len() > 1, &request);
         let responses = self.entries.iter().map(|entry| async move {
             tokio::select! {
                 biased;
-                response = request(&self.admin, entry.name.clone()) => response,
+                response = request(entry.name.clone()) => response,
                 error = self.wait_until_down(entry), if impatient => Err(error),
             }
         });
@@ -150,7 +151,7 @@ impl BrokerGroups {
             match response {
                 Ok(value) => survey.found.push((entry.name.clone(), value)),
                 Err(error @ AdminError::NotFound(_)) => survey.not_found = Some(error),
-                Err(error) => survey.gaps.0.push(Gap { group: entry.clone(), error, has_topic: false }),
+                Err(error) => survey.gaps.0.push(Gap { group: entry.clone(), error }),
             }
         }
         survey
@@ -176,24 +177,11 @@ impl BrokerGroups {
             }
         }
     }
-
-    /// Without name servers, a broker group whose members are all down is not listed at all.
-    async fn warn_of_silent_brokers(&self, brokers: &str) {
-        let mut addresses = mq_runtime::host_port::split_list(brokers);
-        let members = || self.entries.iter().flat_map(|entry| &entry.members);
-        addresses.retain(|address| members().all(|member| member.api_address != *address));
-        let statuses = join_all(addresses.iter().map(|address| self.admin.broker_status(address, ""))).await;
-        for (address, status) in addresses.iter().zip(statuses) {
-            if let Err(error) = status {
-                output::warning(format!("the broker groups of {address} may be missing: {error}"));
-            }
-        }
-    }
 }
 
 impl<T> Survey<T> {
     /// Fails if there is nothing to show because requests failed.
-    pub(crate) fn require_any(self) -> CliResult<Self> {
+    pub fn require_any(self) -> Result<Self> {
         if self.found.is_empty() {
             self.gaps.check("no result from")?;
         }
@@ -201,35 +189,35 @@ impl<T> Survey<T> {
     }
 
     /// Drops the gaps that cannot affect a request for this topic.
-    pub(crate) async fn for_topic(self, admin: &Admin, namespace: &str, topic: &str) -> Self {
+    pub async fn for_topic(self, admin: &Admin, namespace: &str, topic: &str) -> Self {
         Self { gaps: self.gaps.for_topic(admin, namespace, topic).await, ..self }
     }
 }
 
 impl Gaps {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns whether there are gaps and all are rejections, which a retry would not change.
-    pub(crate) fn are_rejections(&self) -> bool {
+    pub fn are_rejections(&self) -> bool {
         !self.is_empty() && self.0.iter().all(|gap| matches!(gap.error, AdminError::Refused(_)))
     }
 
-    pub(crate) fn contains(&self, name: &str) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
         self.0.iter().any(|gap| gap.group.name == name)
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub fn names(&self) -> Vec<String> {
         self.0.iter().map(|gap| gap.group.name.clone()).collect()
     }
 
     /// Returns the gaps in the named broker groups.
-    pub(crate) fn among(&self, names: &[String]) -> Self {
+    pub fn among(&self, names: &[String]) -> Self {
         Self(self.0.iter().filter(|gap| names.contains(&gap.group.name)).cloned().collect())
     }
 
-    pub(crate) fn extend(&mut self, other: Self) {
+    pub fn extend(&mut self, other: Self) {
         for gap in other.0 {
             if !self.contains(&gap.group.name) {
                 self.0.push(gap);
@@ -238,27 +226,31 @@ impl Gaps {
     }
 
     /// Returns the gaps in broker groups that have the topic or may have it.
-    pub(crate) async fn for_topic(&self, admin: &Admin, namespace: &str, topic: &str) -> Self {
-        let mut gaps = Vec::new();
-        for gap in &self.0 {
-            let has_topic = match gap.error {
-                AdminError::Unavailable(_) => has_topic(admin, &gap.group, namespace, topic).await,
-                _ => None,
-            };
-            if has_topic != Some(false) {
-                gaps.push(Gap { has_topic: has_topic.is_some(), ..gap.clone() });
-            }
-        }
-        Self(gaps)
+    pub async fn for_topic(&self, admin: &Admin, namespace: &str, topic: &str) -> Self {
+        let known = self.have_topic(admin, namespace, topic).await;
+        Self(self.0.iter().filter(|gap| !known.contains(&(gap.group.name.clone(), false))).cloned().collect())
     }
 
-    /// After [`Self::for_topic`], returns the gaps in broker groups that are known to have the topic.
-    pub(crate) fn with_topic(&self) -> Self {
-        Self(self.0.iter().filter(|gap| gap.has_topic).cloned().collect())
+    /// Returns the broker groups for which the routes or a surviving member tell whether they have the topic.
+    pub(super) async fn have_topic(
+        &self,
+        admin: &Admin,
+        namespace: &str,
+        topic: &str,
+    ) -> Vec<(String, bool)> {
+        let mut known = Vec::new();
+        for gap in &self.0 {
+            if matches!(gap.error, AdminError::Unavailable(_))
+                && let Some(has_topic) = has_topic(admin, &gap.group, namespace, topic).await
+            {
+                known.push((gap.group.name.clone(), has_topic));
+            }
+        }
+        known
     }
 
     /// Fails unless there is no gap. The message is `prefix` followed by the broker groups and their errors.
-    pub(crate) fn check(&self, prefix: &str) -> CliResult {
+    pub fn check(&self, prefix: &str) -> Result {
         let Some(first) = self.0.first() else { return Ok(()) };
         let parts =
             self.0.chunk_by(|one, other| one.error.to_string() == other.error.to_string()).map(|same| {
@@ -266,12 +258,7 @@ impl Gaps {
                 format!("{} ({})", names.join(", "), same[0].error)
             });
         let text = format!("{prefix} {}", parts.collect::<Vec<_>>().join(", "));
-        Err(CliError::from(first.error.clone()).with_text(text))
-    }
-
-    /// Ends a command that has printed the results of the other broker groups.
-    pub(crate) fn check_complete(&self) -> CliResult {
-        self.check("the output is incomplete: no result from")
+        Err(OperationError::new(first.error.clone(), text))
     }
 }
 
@@ -288,7 +275,7 @@ async fn has_topic(admin: &Admin, group: &BrokerGroupEntry, namespace: &str, top
     }
     let (namespace, topic) = (namespace.to_owned(), topic.to_owned());
     let request = &QueueOffsetsRequest { group: group.name.clone(), namespace, topic, local: true };
-    let members = group.members.iter().filter(|member| !member.is_witness()).map(|member| {
+    let members = group.data_members().map(|member| {
         Box::pin(async move {
             match admin.queue_offsets_at(&member.api_address, request.clone()).await {
                 Ok(_) => Ok(true),

@@ -1,0 +1,90 @@
+//! Runs the changes of one copy of a topic one at a time, and shows other leaders that one is under way.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mq_protocol::cluster::{ItemResult, TopicCommand};
+use mq_store::Term;
+use parking_lot::Mutex;
+use rustc_hash::FxHashSet;
+use tokio::sync::{Notify, oneshot};
+
+use crate::group::BrokerGroup;
+use crate::model::{BrokerError, Error, ErrorCode, Resource, Result};
+
+/// How long a lock outlives its request. A proposal is applied or discarded long before.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Broker group, namespace and topic.
+type Key = [String; 3];
+
+#[derive(Default)]
+pub(crate) struct TopicLocks {
+    held: Mutex<FxHashSet<Key>>,
+    released: Notify,
+}
+
+pub(super) struct TopicLock {
+    locks: Arc<TopicLocks>,
+    key: Key,
+}
+
+fn key(broker_group: &str, topic: &Resource) -> Key {
+    [broker_group, &topic.namespace, &topic.name].map(str::to_owned)
+}
+
+/// Returns the retryable error for a request that waited for other changes of a topic until its deadline.
+pub(super) fn busy(topic: &Resource) -> Error {
+    Error::new(ErrorCode::TooManyRequests, format!("another request is changing topic {:?}", topic.name))
+}
+
+impl TopicLocks {
+    pub(super) fn is_held(&self, broker_group: &str, topic: &Resource) -> bool {
+        self.held.lock().contains(&key(broker_group, topic))
+    }
+
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        broker_group: &str,
+        topic: &Resource,
+        deadline: Instant,
+    ) -> Result<TopicLock> {
+        let key = key(broker_group, topic);
+        loop {
+            let released = self.released.notified();
+            if self.held.lock().insert(key.clone()) {
+                return Ok(TopicLock { locks: Arc::clone(self), key });
+            }
+            tokio::time::timeout_at(deadline.into(), released).await.map_err(|_| busy(topic))?;
+        }
+    }
+}
+
+impl TopicLock {
+    /// Proposes `command`, and releases the lock once it is applied or discarded, even if the request ends earlier.
+    pub(super) async fn commit(
+        self,
+        group: Arc<BrokerGroup>,
+        command: TopicCommand,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<ItemResult, BrokerError> {
+        let (sender, result) = oneshot::channel();
+        mq_runtime::tasks::spawn("topic change", async move {
+            let result = group.put_topic(&command, term, Instant::now() + PROPOSAL_TIMEOUT).await;
+            drop(self);
+            drop(sender.send(result));
+        });
+        match tokio::time::timeout_at(deadline.into(), result).await {
+            Ok(Ok(result)) => result,
+            _ => Err(BrokerError::Unknown { reason: "the change of the topic was not committed in time" }),
+        }
+    }
+}
+
+impl Drop for TopicLock {
+    fn drop(&mut self) {
+        self.locks.held.lock().remove(&self.key);
+        self.locks.released.notify_waiters();
+    }
+}
