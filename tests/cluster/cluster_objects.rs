@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::array;
 
 /// Returns the broker group and the `fields` of each copy of a topic or consumer group.
-fn copies(cluster: &Cluster, kind: &str, name: &str, fields: &[&str]) -> Value {
+pub(crate) fn copies(cluster: &Cluster, kind: &str, name: &str, fields: &[&str]) -> Value {
     let list = cluster.admin(&format!("{kind} list")).json();
     let row = |copy: &Value| -> Value {
         ["broker_group"].iter().chain(fields).map(|key| copy[key].clone()).collect()
@@ -21,13 +21,13 @@ fn copies(cluster: &Cluster, kind: &str, name: &str, fields: &[&str]) -> Value {
     array(&list).iter().filter(|copy| copy[kind] == name).map(row).collect()
 }
 
-fn wait_for_three_groups(cluster: &Cluster) {
+pub(crate) fn wait_for_three_groups(cluster: &Cluster) {
     wait_until("all broker groups are registered", || {
         cluster.admin("status").try_json().is_some_and(|status| array(&status["broker_groups"]).len() == 3)
     });
 }
 
-fn wait_for_route(cluster: &Cluster, topic: &str, groups: usize) {
+pub(crate) fn wait_for_route(cluster: &Cluster, topic: &str, groups: usize) {
     wait_until("the route is complete", || {
         let route = cluster.admin("topic route -t").arg(topic).try_json();
         route.is_some_and(|route| array(&route["groups"]).len() == groups)
@@ -156,7 +156,7 @@ fn check_deletion(cluster: &Cluster) {
 }
 
 /// Starts a cluster in which only `broker-c` depends on `b3`.
-fn start_with_fragile_group() -> Cluster {
+pub(crate) fn start_with_fragile_group() -> Cluster {
     let cluster = Cluster::builder().broker_groups(&["broker-a", "broker-b", "broker-c"]).prepare();
     let members = [("broker-a", &["b1"][..]), ("broker-b", &["b2"]), ("broker-c", &["b2", "b3"])];
     for node in ["b1", "b2", "b3"] {

@@ -15,6 +15,7 @@ mod mqadmin;
 mod name_servers;
 mod noise;
 mod pairs;
+mod placement;
 mod producer;
 mod raw_client;
 mod recovery;

@@ -31,6 +31,17 @@ impl Actor {
         self.rpc("PlacementAdmin/PlaceTopic", Retry::Unsafe, request).await
     }
 
+    /// Asks for a FIFO topic whose message groups all belong to this broker group. A retry cannot add an owner.
+    pub(in crate::workload) async fn place_alone(&mut self) -> Step {
+        let ((group, namespace, name), message_type) =
+            (self.names(&self.topic), Some(MessageType::Fifo as u32));
+        let topic =
+            Some(admin::PutTopicRequest { group, namespace, name, message_type, ..Default::default() });
+        let request =
+            admin::PlaceTopicRequest { topic, write_queues: None, placement: vec![self.broker_group()] };
+        self.rpc("PlacementAdmin/PlaceTopic", Retry::Safe, request).await
+    }
+
     /// Creates the consumer group or changes the given settings.
     pub(in crate::workload) async fn put_group(
         &mut self,

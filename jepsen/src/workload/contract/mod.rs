@@ -120,6 +120,7 @@ const CASES: &[Case] = cases![
     topics::deletion [Kept],
     topics::subscriptions [Kept],
     topics::creation [Kept],
+    topics::first_placement [],
     groups::group_settings [],
     groups::queue_order [Kept],
     groups::unwanted_retries [Kept],

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::join_all;
 use mq_protocol::cluster::{EndSubscriptionRequest, PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::v2::{self, MessageType, Permission};
 use mq_remoting::request;
@@ -88,6 +89,33 @@ async fn expect_route(c: &mut Actor, expected: &Route) -> Step {
         }
         c.wait(format!("the route {expected:?} instead of {routes:?}")).await?;
     }
+}
+
+/// Every broker group is asked at once to be the only owner of a FIFO topic, and again after its deletion. One succeeds.
+pub(super) async fn first_placement(c: &mut Actor) -> Step {
+    for _ in 0..2 {
+        let mut rivals = Vec::from_iter((0..c.context.cluster.lasting_groups()).map(|at| {
+            let mut rival = c.fork();
+            rival.at = at;
+            rival
+        }));
+        let results = join_all(rivals.iter_mut().map(Actor::place_alone)).await;
+        c.interlude().await;
+        let mut holders = Vec::new();
+        for (rival, result) in rivals.iter_mut().zip(results) {
+            let is_accepted = result.is_ok();
+            if !is_accepted {
+                rejected("a second placement", result, &[40_000])?;
+            }
+            let placement = rival.topic_info().await?.map(|copy| copy.placement);
+            same("the placement in a copy", placement, is_accepted.then(|| vec![rival.broker_group()]))?;
+            holders.extend(is_accepted.then_some(rival.at));
+        }
+        same("the number of owners", holders.len(), 1)?;
+        c.at = holders[0];
+        c.delete_topic().await?;
+    }
+    Ok(())
 }
 
 /// A stopped consumer gets everything after its topic was grown, shrunk and extended to another broker group.
