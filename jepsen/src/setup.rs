@@ -72,7 +72,7 @@ async fn put(
     let request = PlaceTopicRequest {
         topic: Some(topic.clone()),
         placement: placement.unwrap_or_default().to_vec(),
-        write_queues: None,
+        ..Default::default()
     };
     let response = match PlacementAdminClient::new(channel).place_topic(request).await {
         // Earlier releases store no placement.

@@ -67,7 +67,7 @@ fn create(cluster: &Cluster, name: &str, kind: v2::MessageType, placement: &[&st
             ..Default::default()
         });
         let placement = placement.iter().map(|name| (*name).to_owned()).collect();
-        let request = PlaceTopicRequest { topic, write_queues: None, placement };
+        let request = PlaceTopicRequest { topic, placement, ..Default::default() };
         wait_until("the topic is created", || {
             let client = || PlacementAdminClient::new(channel(cluster, members[0]));
             let response = block_on(async { client().place_topic(request.clone()).await });

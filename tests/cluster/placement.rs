@@ -164,7 +164,7 @@ fn force_placement(cluster: &Cluster, topic: &str, group: &str, placement: &[&st
         ..Default::default()
     };
     let placement = placement.iter().map(|name| (*name).to_owned()).collect();
-    let request = PlaceTopicRequest { topic: Some(topic), write_queues: None, placement };
+    let request = PlaceTopicRequest { topic: Some(topic), placement, ..Default::default() };
     let connect = || cluster.client().build().expect("a client").admin().timeout(TIMEOUT);
     block_on(async { connect().place_topic(request).await }).expect("failed to place the topic");
 }
@@ -225,6 +225,12 @@ fn only_a_broker_group_with_a_claim_must_respond() {
     cluster.start_all();
     cluster.admin(&create("pending")).run();
     assert_eq!(copies(&cluster, "topic", "pending", &["placement"]), json!([[A, [A]]]));
+
+    cluster.admin("kv put --namespace FIFO_PLACEMENT --key /orphan/broker-z --value true").run();
+    cluster.impatient_admin(&create("orphan")).exits(4, "no response from broker-z");
+    cluster.admin("forgetBrokerGroup -b broker-z").output().expect("failed to run");
+    cluster.admin(&create("orphan")).run();
+    cluster.admin(&create("orphan")).args(["--create-only", "--queues", "2"]).exits(1, "already exists");
 
     cluster.kill(&["n1", "n2", "n3"]);
     let direct =

@@ -9,11 +9,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use mq_protocol::cluster::kv_client::KvClient;
 use mq_protocol::cluster::{AdminResult, DeleteKvRequest, GetKvRequest, ListKvRequest, PutKvRequest};
+use mq_protocol::plan::CLAIMS;
 
 use super::routes::NameServers;
 use crate::model::{ErrorCode, Resource};
 
-const NAMESPACE: &str = "FIFO_PLACEMENT";
 const PAGE_SIZE: u32 = 32;
 
 fn key(topic: &Resource, broker_group: &str) -> String {
@@ -36,15 +36,15 @@ impl NameServers {
         broker_group: &str,
         deadline: Instant,
     ) -> Result<BTreeSet<String>, String> {
-        let (namespace, value) = (NAMESPACE.to_owned(), Bytes::from_static(b"true"));
+        let (namespace, value) = (CLAIMS.to_owned(), Bytes::from_static(b"true"));
         let put = &PutKvRequest { namespace, key: key(topic, broker_group), value, expected: None };
         let send = |channel| async move { KvClient::new(channel).put_kv(put.clone()).await };
         check(self.try_request(deadline, send).await?.result)?;
         let (prefix, mut claimants) = (key(topic, ""), BTreeSet::<String>::new());
         loop {
             let list = &ListKvRequest {
-                namespace: NAMESPACE.to_owned(),
-                after_namespace: NAMESPACE.to_owned(),
+                namespace: CLAIMS.to_owned(),
+                after_namespace: CLAIMS.to_owned(),
                 after_key: key(topic, claimants.last().map_or("", String::as_str)),
                 limit: PAGE_SIZE,
                 ..ListKvRequest::default()
@@ -67,8 +67,7 @@ impl NameServers {
         broker_group: &str,
         deadline: Instant,
     ) -> Option<Claim> {
-        let get =
-            &GetKvRequest { namespace: NAMESPACE.to_owned(), key: key(topic, broker_group), local: false };
+        let get = &GetKvRequest { namespace: CLAIMS.to_owned(), key: key(topic, broker_group), local: false };
         let send = |channel| async move { KvClient::new(channel).get_kv(get.clone()).await };
         let entry = self.try_request(deadline, send).await.ok()?.entry?;
         Some(Claim(DeleteKvRequest {

@@ -40,10 +40,11 @@ use crate::service::AdminService;
 use crate::service::data::FAMILIES;
 use crate::service::wire::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX};
 
-/// Returns the gRPC services of the client port and of the API port.
+/// Returns the gRPC services of the client port and of the API port. `mq-raft` serves backups and membership itself.
 pub(crate) fn routes(
     admin: &Arc<AdminService>,
     remoting: Arc<RemotingFrontend>,
+    find_group: mq_raft::FindGroup,
 ) -> (GuardedRoutes, GuardedRoutes) {
     macro_rules! limited {
         ($server:expr) => {
@@ -56,10 +57,8 @@ pub(crate) fn routes(
     let sharing = limited!(QueueSharingServer::from_arc(Arc::clone(&grpc)));
     let messaging = limited!(MessagingServiceServer::from_arc(grpc));
     let messaging = WithGroupIds { inner: messaging, service: Arc::clone(&service) };
-    let groups = Arc::clone(admin);
-    let find = move |name: &str| groups.raft_group(name);
-    let backup = mq_raft::backup::service(Arc::new(find.clone()), FAMILIES);
-    let members = mq_raft::member_admin(Arc::new(find));
+    let backup = mq_raft::backup::service(Arc::clone(&find_group), FAMILIES);
+    let members = mq_raft::member_admin(find_group);
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())
         .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending, remoting })))

@@ -77,6 +77,7 @@ impl From<PlanError> for Error {
     fn from(error: PlanError) -> Self {
         match error {
             PlanError::Invalid(text) => InvalidRequest::BadRequest(text).into(),
+            PlanError::Exists(name) => BrokerError::Exists { name }.into(),
             PlanError::Unreachable { .. } => {
                 Self { outcome: Outcome::NotApplied, ..Self::new(Code::HaNotAvailable, error.to_string()) }
             }

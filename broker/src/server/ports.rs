@@ -120,7 +120,11 @@ impl Ports {
                 on_api_port = serving;
             }
         }
-        let (client_routes, api_routes) = frontend::routes(admin, frontend);
+        let local = Arc::clone(admin);
+        let find_group = move |name: &str| {
+            local.witnesses.named(name).or_else(|| Some(local.group(name).ok()?.raft.clone()))
+        };
+        let (client_routes, api_routes) = frontend::routes(admin, frontend, Arc::new(find_group));
         let (client, api) = (self.client.with_permits(permits), self.api.with_remoting(on_api_port));
         all.push(frontend::serve(
             client,

@@ -39,7 +39,7 @@ fn typed(group: &str, kind: MessageType) -> PutTopicRequest {
 
 async fn place(config: &Config, topic: PutTopicRequest, placement: &[&str]) -> i32 {
     let placement = placement.iter().map(|name| (*name).to_owned()).collect();
-    let request = PlaceTopicRequest { topic: Some(topic), write_queues: None, placement };
+    let request = PlaceTopicRequest { topic: Some(topic), placement, ..Default::default() };
     let mut client = PlacementAdminClient::new(channel(&config.api_listen));
     client.place_topic(request).await.expect("a response").into_inner().code
 }

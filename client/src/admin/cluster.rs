@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 use futures::StreamExt as _;
 use mq_protocol::cluster::{PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::feature_level::TOPIC_PLACEMENT;
-use mq_protocol::names;
 use mq_protocol::plan::{
     self, Conflict, ConsumerGroupSpec, Contents, Inventory, Name, Plan, PlanError, Scope, TopicSpec,
 };
+use mq_protocol::{ErrorCode, names};
 
 pub use self::drain::DrainOptions;
 pub use self::editor::Event;
@@ -26,6 +26,7 @@ pub use self::execute::{Applied, CONCURRENT_REQUESTS, Outcome, Report};
 pub use self::obstacles::{Obstacle, backlog_totals, read_backlog};
 pub use self::retire::RetireOptions;
 pub use self::survey::{BrokerGroups, Gaps, Survey};
+use super::request::status_cause;
 use super::{Admin, AdminError};
 
 type Result<T = (), E = OperationError> = std::result::Result<T, E>;
@@ -101,22 +102,21 @@ pub struct Cluster {
     pub inventory: Inventory,
     /// Why the unreachable broker groups gave no result.
     pub gaps: Gaps,
+    /// The error for a broker group that is registered, but that its brokers no longer have.
+    pub not_found: Option<AdminError>,
 }
 
 impl BrokerGroups {
     /// Reads all broker groups. Fails if none responds.
     pub async fn read(&self, listing: Listing) -> Result<Cluster> {
         let survey = self.ask_each(|group| async move { self.admin.contents(&group, listing).await }).await;
-        if let Some(error) = survey.not_found {
-            return Err(error.into());
-        }
-        let Survey { found, gaps, .. } = survey.require_any()?;
+        let Survey { found, gaps, not_found } = survey.require_any()?;
         let inventory = Inventory {
             unreachable: gaps.names().into_iter().map(|group| (group, BTreeMap::new())).collect(),
             is_partial: !self.admin.has_name_servers(),
             ..Inventory::new(found)
         };
-        Ok(Cluster { groups: self.clone(), inventory, gaps })
+        Ok(Cluster { groups: self.clone(), inventory, gaps, not_found })
     }
 
     /// Plans all topics, and changes nothing unless every plan is valid. `on_done` runs after each topic.
@@ -207,8 +207,13 @@ impl Cluster {
     /// Adds the reasons why broker groups gave no result.
     #[must_use]
     pub fn explain(&self, error: PlanError) -> OperationError {
-        let PlanError::Unreachable { text, broker_groups, alternative } = &error else {
-            return OperationError::invalid(error.to_string());
+        let (text, broker_groups, alternative) = match &error {
+            PlanError::Invalid(text) => return OperationError::invalid(text.clone()),
+            PlanError::Exists(_) => {
+                let cause = status_cause(ErrorCode::PreconditionFailed as i32, &error.to_string());
+                return AdminError::Failed(cause).into();
+            }
+            PlanError::Unreachable { text, broker_groups, alternative } => (text, broker_groups, alternative),
         };
         let failure = self.gaps.among(broker_groups).check(text).err();
         let failure = failure.unwrap_or_else(|| OperationError::unavailable(error.to_string()));

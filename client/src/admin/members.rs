@@ -11,6 +11,7 @@ use mq_protocol::cluster::{
     AddMemberRequest, ForgetBrokerGroupRequest, GroupStatus, ListMembersRequest, MemberRequest,
     MemberResponse, MemberStatus, UpdateMemberAddressRequest,
 };
+use mq_protocol::plan::CLAIMS;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -287,8 +288,8 @@ impl Admin {
         Err(AdminError::Refused(status_cause(mq_protocol::v2::Code::PreconditionFailed as i32, &text)))
     }
 
-    /// Deletes a broker group's registration and routes from the name servers. No messages are deleted, and a
-    /// running group registers again. Requires feature level 2 on the name servers.
+    /// Deletes a broker group's registration, routes and claims on FIFO topics from the name servers. No messages are
+    /// deleted, and a running group registers again. Requires feature level 2 on the name servers.
     pub async fn forget_broker_group(&self, broker_group: &str) -> Result<(), AdminError> {
         let send = |channel, time| {
             let request = ForgetBrokerGroupRequest { broker_group: broker_group.to_owned() };
@@ -296,7 +297,26 @@ impl Admin {
             async move { RegistryAdminClient::new(channel).forget_broker_group(request).await }
         };
         let servers = || async { Ok(self.name_servers()?.to_vec()) };
-        self.retry(no_name_server(), servers, WRITE_TIMEOUT, send, retry_if_unavailable).await.map(drop)
+        let result = self.retry(no_name_server(), servers, WRITE_TIMEOUT, send, retry_if_unavailable).await;
+        if matches!(result, Ok(_) | Err(AdminError::NotFound(_))) {
+            self.delete_claims(broker_group).await?;
+        }
+        result.map(drop)
+    }
+
+    /// Deletes a broker group's claims on FIFO topics, whose creation would otherwise wait for it.
+    async fn delete_claims(&self, broker_group: &str) -> Result<(), AdminError> {
+        let claims = match self.list_kv(CLAIMS).await {
+            // The permission to change the cluster does not include the one to read it.
+            Err(AdminError::Refused(_)) => return Ok(()),
+            listing => listing?.entries,
+        };
+        for claim in claims {
+            if claim.key.rsplit('/').next() == Some(broker_group) {
+                self.delete_kv(CLAIMS, &claim.key, Some(claim.revision)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the API addresses of a group's members.

@@ -7,7 +7,8 @@
 //! - No prefix of its steps gives a message group two owners.
 //! - After any prefix, planning again completes it, and after all steps, planning again changes nothing.
 //!
-//! A plan rests on an inventory that may be outdated, so the leader has the last word: see [`first_placement`].
+//! A plan rests on an inventory that may be outdated, so the leader has the last word: see [`check_expected`] and
+//! [`first_placement`].
 //! Messages name options by the fields of the request, and `mqadmin` translates them.
 
 mod consumer_group;
@@ -20,10 +21,12 @@ mod topic;
 pub use self::consumer_group::{ConsumerGroupSpec, consumer_group_targets, plan_consumer_group};
 pub use self::inventory::{Contents, GroupState, Inventory};
 pub use self::ownership::{
-    Conflict, conflict, first_placement, placement_of, placement_without, plan_repair,
+    Conflict, check_expected, conflict, first_placement, placement_of, placement_without, plan_repair,
 };
 pub use self::topic::{Queues, TopicSpec, plan_topic, topic_targets};
-use crate::cluster::{PlaceTopicRequest, PutSubscriptionGroupRequest, PutTopicRequest, TopicInfo};
+use crate::cluster::{
+    ExpectedPlacement, PlaceTopicRequest, PutSubscriptionGroupRequest, PutTopicRequest, TopicInfo,
+};
 use crate::{names, placement, topic_type};
 
 /// The permission bit for sends.
@@ -33,6 +36,9 @@ pub const READ: u32 = 4;
 
 /// How often an executor plans a change when leaders reject its placement, because other callers were faster.
 pub const ATTEMPTS: usize = 5;
+
+/// The key-value namespace of the claims on FIFO topics. A key is `namespace/topic/broker group`.
+pub const CLAIMS: &str = "FIFO_PLACEMENT";
 
 /// Namespace and name.
 pub type Name = (String, String);
@@ -125,8 +131,22 @@ impl Step {
 
     fn topic(topic: PutTopicRequest, write: Option<u32>, placement: &[String], creates: bool) -> Self {
         let (broker_group, write_queues) = (topic.group.clone(), write.filter(|_| write < topic.queues));
-        let request = PlaceTopicRequest { topic: Some(topic), write_queues, placement: placement.to_vec() };
+        let request = PlaceTopicRequest {
+            topic: Some(topic),
+            write_queues,
+            placement: placement.to_vec(),
+            expected: None,
+        };
         Self { broker_group, creates, request: Request::Topic(request) }
+    }
+
+    /// Makes a change of the placement depend on the one in `copies`, so that it cannot undo a later change.
+    fn expect(&mut self, copies: &Copies<'_>) {
+        if let (true, Request::Topic(request)) = (self.places(), &mut self.request) {
+            let copy = copies.iter().find(|(group, _)| *group == self.broker_group);
+            let placement = copy.map(|(_, copy)| copy.placement.clone()).unwrap_or_default();
+            request.expected = Some(ExpectedPlacement { placement });
+        }
     }
 
     /// Returns whether the leader may reject this step because another caller has placed the topic first.
@@ -147,6 +167,9 @@ pub enum PlanError {
     /// The request is invalid or unsafe.
     #[error("{0}")]
     Invalid(String),
+    /// The request only creates, and this topic exists.
+    #[error("{0:?} already exists")]
+    Exists(String),
     /// The change needs broker groups that do not respond.
     #[error("{text} {}", broker_groups.join(", "))]
     Unreachable {

@@ -4,7 +4,7 @@
 //! accept the same message group if each is in its own placement, unless both are in both.
 
 use super::{Copies, Inventory, Name, Plan, PlanError, Step, display, require_responses};
-use crate::cluster::{PutTopicRequest, TopicInfo};
+use crate::cluster::{PlaceTopicRequest, PutTopicRequest, TopicInfo};
 use crate::placement;
 
 /// A broker group and the placement in its copy.
@@ -92,6 +92,7 @@ pub fn plan_repair(cluster: &Inventory, name: &Name) -> Result<Plan, PlanError> 
     copies.sort_by_key(|(group, _)| includes(&placement, group));
     let outdated = copies.iter().filter(|(_, copy)| copy.placement != placement);
     plan.steps = outdated.map(|(group, _)| Step::place(group, name, &placement, true)).collect();
+    plan.steps.iter_mut().for_each(|step| step.expect(&copies));
     Ok(plan)
 }
 
@@ -107,6 +108,20 @@ pub fn placement_without(drained: &str, others: &Copies<'_>) -> Option<Vec<Strin
     }
     let rest: Vec<_> = claims.first()?.1.iter().filter(|placed| *placed != drained).cloned().collect();
     Some(if rest.is_empty() { vec![others.first()?.0.to_owned()] } else { rest })
+}
+
+/// Fails if the placement in `copy` has changed since `request` was planned, other than by an earlier attempt of it.
+pub fn check_expected(request: &PlaceTopicRequest, copy: Option<&TopicInfo>) -> Result<(), PlanError> {
+    let stored = copy.map_or(&[][..], |copy| &copy.placement);
+    match &request.expected {
+        Some(expected) if expected.placement != stored && request.placement != stored => {
+            Err(PlanError::Invalid(format!(
+                "another request has changed the placement from {:?} to {stored:?}; repeat the request",
+                expected.placement
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the placement to store in a FIFO copy that has none, or why `request` must be rejected. The leader of

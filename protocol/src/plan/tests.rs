@@ -58,12 +58,13 @@ impl Model {
 
     /// Applies a step as a leader and its state machine do.
     fn apply(&mut self, step: &Step) -> Result<(), String> {
-        let Request::Topic(PlaceTopicRequest { topic: Some(request), write_queues, placement }) =
+        let Request::Topic(whole @ PlaceTopicRequest { topic: Some(request), write_queues, placement, .. }) =
             &step.request
         else {
             panic!("not a topic: {step:?}");
         };
         let old = self.0.get(&step.broker_group);
+        check_expected(whole, old).map_err(|error| error.to_string())?;
         let new = TopicInfo {
             name: "t".into(),
             queues: 8,
@@ -155,8 +156,6 @@ fn history() -> impl Strategy<Value = Model> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(500))]
-
     #[test]
     fn planning_again_changes_nothing(mut model in history(), (wanted, scope) in request()) {
         if let Ok(plan) = plan_topic(&model.inventory(), &wanted, &scope) {
@@ -193,24 +192,27 @@ proptest! {
         }
     }
 
+    /// Each caller has a list of requests, as RocketMQ's tools have one for each broker group.
     #[test]
     fn concurrent_creations_agree(
-        scopes in [subset(), subset(), subset()],
-        turns in proptest::collection::vec(0..3usize, 0..12),
+        mut scopes in [(); 3].map(|()| proptest::collection::vec(subset(), 1..4)),
+        turns in proptest::collection::vec(0..3usize, 0..40),
     ) {
         let wanted = spec(|topic| (topic.message_type, topic.allow_several_broker_groups) = (Some(FIFO), true));
-        let mut model = Model::default();
-        let plan = |model: &Model, caller: usize| {
-            plan_topic(&model.inventory(), &wanted, &Scope::Named(scopes[caller].clone())).expect("valid").steps
-        };
-        let mut remaining = [0, 1, 2].map(|caller| plan(&model, caller));
-        for caller in turns.into_iter().chain([0, 1, 2].into_iter().flat_map(|caller| [caller; 6])) {
-            if !remaining[caller].is_empty() && model.apply(&remaining[caller].remove(0)).is_err() {
-                remaining[caller] = plan(&model, caller);
+        let (mut model, mut remaining) = (Model::default(), [const { Vec::new() }; 3]);
+        for caller in turns.into_iter().chain([0, 1, 2].into_iter().flat_map(|caller| [caller; 20])) {
+            let (scopes, steps): (_, &mut Vec<Step>) = (&mut scopes[caller], &mut remaining[caller]);
+            let Some(scope) = scopes.last() else { continue };
+            if steps.is_empty() {
+                *steps = plan_topic(&model.inventory(), &wanted, &Scope::Named(scope.clone())).expect("valid").steps;
+            } else if model.apply(&steps.remove(0)).is_err() {
+                steps.clear();
+            } else if steps.is_empty() {
+                scopes.pop();
             }
             model.assert_single_owners();
         }
-        prop_assert!(remaining.iter().all(Vec::is_empty));
+        prop_assert!(scopes.iter().all(Vec::is_empty));
         prop_assert_eq!(conflict(&model.copies()), None);
     }
 

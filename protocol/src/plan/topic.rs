@@ -119,6 +119,10 @@ pub fn plan_topic(cluster: &Inventory, spec: &TopicSpec, scope: &Scope) -> Resul
         spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(DEFAULT_QUEUES));
     }
     let targets = topic_targets(cluster, &spec, scope)?;
+    if spec.topic.create_only && copies.iter().any(|(group, _)| targets.iter().any(|target| target == group))
+    {
+        return Err(PlanError::Exists(name.1));
+    }
     let mut change = Change { cluster, spec: &spec, scope, copies, targets, warnings: Vec::new() };
     let mut steps = change.steps()?;
     // The type and the placement must be the same in all copies.
@@ -188,11 +192,11 @@ impl<'a> Change<'a> {
             let is_forced = moves && (is_new || !copy.placement.is_empty());
             match settings.remove(group) {
                 Some(Settings { mut topic, write_queues }) => {
-                    let is_unused = is_forced && self.spec.placement.is_none() && self.is_empty();
+                    let is_unused = moves && self.spec.placement.is_none() && self.is_empty();
                     if !is_unused {
                         self.check_write_queues(copy, write_queues)?;
                     }
-                    topic.allow_reorder |= is_forced;
+                    topic.allow_reorder |= is_forced || is_unused;
                     steps.push(Step::topic(topic, write_queues, if moves { &placement } else { &[] }, false));
                 }
                 None if moves && copy.takes_fifo() => {
@@ -211,6 +215,7 @@ impl<'a> Change<'a> {
             topic.allow_reorder |= !self.copies.is_empty() && !placement.is_empty();
             steps.push(Step::topic(topic, write_queues, &placement, true));
         }
+        steps.iter_mut().for_each(|step| step.expect(self.copies));
         Ok(steps)
     }
 
@@ -374,12 +379,16 @@ impl<'a> Change<'a> {
         if !topic.allow_several_broker_groups && added.iter().all(|group| old.contains(*group)) {
             return Ok(Vec::from_iter(old));
         }
-        // A read-only copy would reject its message groups.
-        let joining = settings.iter().filter(|(group, wanted)| {
-            let permission = wanted.topic.permission.or(self.copy_in(group).map(|copy| copy.permission));
-            old.is_empty() || permission.is_none_or(|permission| permission & WRITE != 0)
-        });
-        let new = Vec::from_iter(&old | &joining.map(|(group, _)| group.clone()).collect());
+        // A read-only copy would reject its message groups, so it joins only if no copy takes sends.
+        let is_writable = |group: &&String| {
+            let permission =
+                settings[*group].topic.permission.or(self.copy_in(group).map(|copy| copy.permission));
+            permission.is_none_or(|permission| permission & WRITE != 0)
+        };
+        let mut new = Vec::from_iter(&old | &settings.keys().filter(is_writable).cloned().collect());
+        if new.is_empty() {
+            new.clone_from(&self.targets);
+        }
         let old = Vec::from_iter(old);
         self.require_several(&new)?;
         if old.is_empty() || new == old || is_safe {

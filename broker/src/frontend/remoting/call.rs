@@ -14,7 +14,7 @@ use crate::service::data::Topic;
 use crate::service::wire::{Operation, Peer};
 use crate::service::{AdminService, BrokerService, Leader};
 
-/// A frame with a body of this size fits whatever its header is.
+/// A frame with a body of this size fits with any valid header. The connection rejects a larger header.
 const FITTING_BODY_BYTES: usize = codec::FRAME_MAX - codec::HEADER_MAX - 2 * codec::PREFIX_LEN;
 
 /// A request, with everything that its handler needs.

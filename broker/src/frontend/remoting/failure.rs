@@ -3,6 +3,7 @@
 use mq_protocol::names::Invalid;
 use mq_remoting::{Frame, Rejection, request, response, version};
 
+use super::requests::{OnError, spec};
 use crate::model::{BrokerError, Error, ErrorCode, InvalidRequest, Outcome};
 
 pub(super) type Result<T, E = Failure> = std::result::Result<T, E>;
@@ -42,14 +43,12 @@ impl Failure {
 
     /// Returns the response to the request with this code, or `None` if it must time out instead.
     pub(super) fn into_response(self, request: i32, language: &str) -> Option<Frame> {
-        let is_silent = match request {
-            // Java 4 takes an error for "no offset" and skips to the end of the queue. Go takes it for an empty group.
-            request::QUERY_CONSUMER_OFFSET | request::GET_CONSUMER_LIST_BY_GROUP => self.is_transient(),
-            // Go 2.1.2 takes any response for success, and drops the message.
-            request::CONSUMER_SEND_MSG_BACK => {
+        let is_silent = match spec(request).on_error {
+            OnError::Respond => false,
+            OnError::Silent => self.is_transient(),
+            OnError::SilentToGo => {
                 self.is_transient() || (language == "GO" && matches!(self, Self::Broker(_)))
             }
-            _ => false,
         };
         match self {
             _ if is_silent => None,
@@ -60,7 +59,7 @@ impl Failure {
 }
 
 /// Returns the response to a request that the guard has denied, or `None` for the clients that would skip messages after
-/// one, as they do after the errors above.
+/// one, as they do after the errors of [`OnError`].
 pub(super) fn denied(request: &Frame, denial: mq_auth::Denial) -> Option<Frame> {
     if request.code == request::QUERY_CONSUMER_OFFSET && request.version < version::V5_0_0 {
         return None;

@@ -26,6 +26,7 @@ pub(super) struct Spec {
     pub order: Order,
     pub fence: Fence,
     pub role: Role,
+    pub on_error: OnError,
     pub handler: Handler,
 }
 
@@ -58,6 +59,16 @@ pub(super) enum Role {
     Any,
     Producer,
     Consumer,
+}
+
+/// Whether a failed request gets an error, or must time out because clients misread one.
+pub(super) enum OnError {
+    Respond,
+    /// No response to a transient failure. Java 4 takes it for "no offset" and skips to the end of the queue, and Go for
+    /// an empty group.
+    Silent,
+    /// Likewise, and none to Go 2.1.2 for any failure of the service. It takes every response for success.
+    SilentToGo,
 }
 
 type Handling<'a> = BoxFuture<'a, Result<Frame>>;
@@ -93,7 +104,7 @@ macro_rules! handler {
 
 macro_rules! requests {
     ($($codes:pat $(if $guard:expr)? =>
-        $metric:literal, $timeout:ident, $order:ident, $fence:ident, $role:ident, $kind:ident $(($($run:path),+))?;)+) => {
+        $metric:literal, $timeout:ident, $order:ident, $fence:ident, $role:ident, $on_error:ident, $kind:ident $(($($run:path),+))?;)+) => {
         pub(super) fn spec(code: i32) -> Spec {
             match code {
                 $($codes $(if $guard)? => Spec {
@@ -102,6 +113,7 @@ macro_rules! requests {
                     order: Order::$order,
                     fence: Fence::$fence,
                     role: Role::$role,
+                    on_error: OnError::$on_error,
                     handler: handler!($kind $(($($run),+))?),
                 },)+
             }
@@ -109,80 +121,78 @@ macro_rules! requests {
     };
 }
 
-// code => metric, timeout, order, fence, role, handler
+// code => metric, timeout, order, fence, role, on error, handler
 requests! {
-    SEND_MESSAGE | SEND_MESSAGE_V2 => "send_message", Client, Free, Off, Producer, Send;
-    SEND_BATCH_MESSAGE => "send_batch_message", Client, Free, Off, Producer, Send;
-    SEND_REPLY_MESSAGE | SEND_REPLY_MESSAGE_V2 => "other", Admin, Free, Off, Any, Here(reply::receive);
-    RECALL_MESSAGE => "other", Client, Free, Off, Any, Here(send::recall);
-    END_TRANSACTION => "end_transaction", Client, Free, Off, Any, OnLeader(transaction::end);
+    SEND_MESSAGE | SEND_MESSAGE_V2 => "send_message", Client, Free, Off, Producer, Respond, Send;
+    SEND_BATCH_MESSAGE => "send_batch_message", Client, Free, Off, Producer, Respond, Send;
+    SEND_REPLY_MESSAGE | SEND_REPLY_MESSAGE_V2 => "other", Admin, Free, Off, Any, Respond, Here(reply::receive);
+    RECALL_MESSAGE => "other", Client, Free, Off, Any, Respond, Here(send::recall);
+    END_TRANSACTION => "end_transaction", Client, Free, Off, Any, Respond, OnLeader(transaction::end);
 
-    PULL_MESSAGE | LITE_PULL_MESSAGE => "pull_message", Poll, Free, Off, Consumer, Both(pull::receive, pull::execute);
-    CONSUMER_SEND_MSG_BACK => "consumer_send_msg_back", Client, Free, Off, Any, OnLeader(retry::send_back);
-    QUERY_CONSUMER_OFFSET => "query_consumer_offset", Client, Serial, Off, Consumer, OnLeader(offsets::query);
-    UPDATE_CONSUMER_OFFSET => "update_consumer_offset", Client, PerQueue, Term, Consumer, OnLeader(offsets::commit);
-    GET_MIN_OFFSET => "other", Client, Free, Off, Any, OnLeader(offsets::min);
-    GET_MAX_OFFSET => "other", Client, Free, Off, Any, OnLeader(offsets::max);
-    SEARCH_OFFSET_BY_TIMESTAMP => "other", Client, Free, Off, Any, OnLeader(offsets::by_time);
-    GET_EARLIEST_MSG_STORETIME => "other", Client, Free, Off, Any, OnLeader(offsets::earliest_store_time);
-    INVOKE_BROKER_TO_RESET_OFFSET => "other", Admin, Free, Term, Any, OnLeader(offsets::reset);
+    PULL_MESSAGE | LITE_PULL_MESSAGE => "pull_message", Poll, Free, Off, Consumer, Respond, Both(pull::receive, pull::execute);
+    CONSUMER_SEND_MSG_BACK => "consumer_send_msg_back", Client, Free, Off, Any, SilentToGo, OnLeader(retry::send_back);
+    QUERY_CONSUMER_OFFSET => "query_consumer_offset", Client, Serial, Off, Consumer, Silent, OnLeader(offsets::query);
+    UPDATE_CONSUMER_OFFSET => "update_consumer_offset", Client, PerQueue, Term, Consumer, Respond, OnLeader(offsets::commit);
+    GET_MIN_OFFSET => "other", Client, Free, Off, Any, Respond, OnLeader(offsets::min);
+    GET_MAX_OFFSET => "other", Client, Free, Off, Any, Respond, OnLeader(offsets::max);
+    SEARCH_OFFSET_BY_TIMESTAMP => "other", Client, Free, Off, Any, Respond, OnLeader(offsets::by_time);
+    GET_EARLIEST_MSG_STORETIME => "other", Client, Free, Off, Any, Respond, OnLeader(offsets::earliest_store_time);
+    INVOKE_BROKER_TO_RESET_OFFSET => "other", Admin, Free, Term, Any, Respond, OnLeader(offsets::reset);
 
-    HEART_BEAT => "heart_beat", Client, Free, Off, Any, Both(heartbeat::receive, heartbeat::execute);
-    UNREGISTER_CLIENT => "other", Client, Serial, Off, Any, Both(members::leave, members::unregister);
-    GET_CONSUMER_LIST_BY_GROUP => "get_consumer_list_by_group", Client, Free, Off, Consumer, OnLeader(members::consumer_list);
-    LOCK_BATCH_MQ => "lock_batch_mq", Client, Serial, Term, Any, OnLeader(locks::lock);
-    UNLOCK_BATCH_MQ => "other", Client, Serial, Off, Any, OnLeader(locks::unlock);
-    CHECK_CLIENT_CONFIG => "other", Client, Free, Off, Any, OnLeader(members::check_filter);
-    QUERY_ASSIGNMENT => "other", Client, Free, Off, Any, OnLeader(members::assignment);
-    SET_MESSAGE_REQUEST_MODE => "other", Admin, Free, Off, Any, OnLeader(members::set_request_mode);
+    HEART_BEAT => "heart_beat", Client, Free, Off, Any, Respond, Both(heartbeat::receive, heartbeat::execute);
+    UNREGISTER_CLIENT => "other", Client, Serial, Off, Any, Respond, Both(members::leave, members::unregister);
+    GET_CONSUMER_LIST_BY_GROUP => "get_consumer_list_by_group", Client, Free, Off, Consumer, Silent, OnLeader(members::consumer_list);
+    LOCK_BATCH_MQ => "lock_batch_mq", Client, Serial, Term, Any, Respond, OnLeader(locks::lock);
+    UNLOCK_BATCH_MQ => "other", Client, Serial, Off, Any, Respond, OnLeader(locks::unlock);
+    CHECK_CLIENT_CONFIG => "other", Client, Free, Off, Any, Respond, OnLeader(members::check_filter);
+    QUERY_ASSIGNMENT => "other", Client, Free, Off, Any, Respond, OnLeader(members::assignment);
+    SET_MESSAGE_REQUEST_MODE => "other", Admin, Free, Off, Any, Respond, OnLeader(members::set_request_mode);
 
-    UPDATE_AND_CREATE_TOPIC => "other", Admin, Free, Term, Any, Tool(topics::put);
-    UPDATE_AND_CREATE_TOPIC_LIST => "other", Admin, Free, Term, Any, Tool(topics::put_list);
-    DELETE_TOPIC_IN_BROKER => "other", Admin, Free, Term, Any, Tool(topics::delete);
-    GET_TOPIC_CONFIG => "other", Admin, Free, Off, Any, Tool(topics::get);
-    GET_ALL_TOPIC_CONFIG => "other", Admin, Free, Off, Any, Tool(topics::list);
-    GET_SYSTEM_TOPIC_LIST_FROM_BROKER => "other", Admin, Free, Off, Any, Tool(topics::list_system);
+    UPDATE_AND_CREATE_TOPIC => "other", Admin, Free, Term, Any, Respond, Tool(topics::put);
+    UPDATE_AND_CREATE_TOPIC_LIST => "other", Admin, Free, Term, Any, Respond, Tool(topics::put_list);
+    DELETE_TOPIC_IN_BROKER => "other", Admin, Free, Term, Any, Respond, Tool(topics::delete);
+    GET_TOPIC_CONFIG => "other", Admin, Free, Off, Any, Respond, Tool(topics::get);
+    GET_ALL_TOPIC_CONFIG => "other", Admin, Free, Off, Any, Respond, Tool(topics::list);
+    GET_SYSTEM_TOPIC_LIST_FROM_BROKER => "other", Admin, Free, Off, Any, Respond, Tool(topics::list_system);
 
-    UPDATE_AND_CREATE_SUBSCRIPTIONGROUP => "other", Admin, Free, Term, Any, Tool(groups::put);
-    UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST => "other", Admin, Free, Term, Any, Tool(groups::put_list);
-    DELETE_SUBSCRIPTIONGROUP => "other", Admin, Free, Term, Any, Tool(groups::delete);
-    GET_SUBSCRIPTIONGROUP_CONFIG => "other", Admin, Free, Off, Any, Tool(groups::get);
-    GET_ALL_SUBSCRIPTIONGROUP_CONFIG => "other", Admin, Free, Off, Any, Tool(groups::list);
+    UPDATE_AND_CREATE_SUBSCRIPTIONGROUP => "other", Admin, Free, Term, Any, Respond, Tool(groups::put);
+    UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST => "other", Admin, Free, Term, Any, Respond, Tool(groups::put_list);
+    DELETE_SUBSCRIPTIONGROUP => "other", Admin, Free, Term, Any, Respond, Tool(groups::delete);
+    GET_SUBSCRIPTIONGROUP_CONFIG => "other", Admin, Free, Off, Any, Respond, Tool(groups::get);
+    GET_ALL_SUBSCRIPTIONGROUP_CONFIG => "other", Admin, Free, Off, Any, Respond, Tool(groups::list);
 
-    GET_TOPIC_STATS_INFO => "other", Admin, Free, Off, Any, Tool(progress::of_topic);
-    GET_CONSUME_STATS => "other", Admin, Free, Off, Any, Tool(progress::of_group);
-    GET_BROKER_CONSUME_STATS => "other", Admin, Free, Off, Any, Tool(progress::of_all_groups);
-    QUERY_CONSUME_TIME_SPAN => "other", Admin, Free, Off, Any, Tool(progress::time_spans);
-    QUERY_TOPIC_CONSUME_BY_WHO => "other", Admin, Free, Off, Any, Tool(progress::groups_of_topic);
-    QUERY_TOPICS_BY_CONSUMER => "other", Admin, Free, Off, Any, Tool(progress::topics_of_group);
-    CLONE_GROUP_OFFSET => "other", Admin, Free, Term, Any, Tool(progress::clone_offsets);
+    GET_TOPIC_STATS_INFO => "other", Admin, Free, Off, Any, Respond, Tool(progress::of_topic);
+    GET_CONSUME_STATS => "other", Admin, Free, Off, Any, Respond, Tool(progress::of_group);
+    GET_BROKER_CONSUME_STATS => "other", Admin, Free, Off, Any, Respond, Tool(progress::of_all_groups);
+    QUERY_CONSUME_TIME_SPAN => "other", Admin, Free, Off, Any, Respond, Tool(progress::time_spans);
+    QUERY_TOPIC_CONSUME_BY_WHO => "other", Admin, Free, Off, Any, Respond, Tool(progress::groups_of_topic);
+    QUERY_TOPICS_BY_CONSUMER => "other", Admin, Free, Off, Any, Respond, Tool(progress::topics_of_group);
+    CLONE_GROUP_OFFSET => "other", Admin, Free, Term, Any, Respond, Tool(progress::clone_offsets);
 
-    GET_CONSUMER_CONNECTION_LIST => "other", Admin, Free, Off, Any, Tool(clients::consumers);
-    QUERY_SUBSCRIPTION_BY_CONSUMER => "other", Admin, Free, Off, Any, Tool(clients::subscription);
-    GET_PRODUCER_CONNECTION_LIST => "other", Admin, Free, Off, Any, Tool(clients::producers);
-    GET_ALL_PRODUCER_INFO => "other", Admin, Free, Off, Any, Tool(clients::all_producers);
-    GET_CONSUMER_RUNNING_INFO => "other", Admin, Free, Off, Any, Tool(clients::running_info);
-    INVOKE_BROKER_TO_GET_CONSUMER_STATUS => "other", Admin, Free, Off, Any, Tool(clients::offsets);
-    CONSUME_MESSAGE_DIRECTLY => "other", Admin, Free, Off, Any, Tool(clients::consume_directly);
-    QUERY_MESSAGE => "other", Admin, Free, Off, Any, Tool(messages::query);
-    VIEW_MESSAGE_BY_ID => "other", Admin, Free, Off, Any, Tool(messages::view);
+    GET_CONSUMER_CONNECTION_LIST => "other", Admin, Free, Off, Any, Respond, Tool(clients::consumers);
+    QUERY_SUBSCRIPTION_BY_CONSUMER => "other", Admin, Free, Off, Any, Respond, Tool(clients::subscription);
+    GET_PRODUCER_CONNECTION_LIST => "other", Admin, Free, Off, Any, Respond, Tool(clients::producers);
+    GET_ALL_PRODUCER_INFO => "other", Admin, Free, Off, Any, Respond, Tool(clients::all_producers);
+    GET_CONSUMER_RUNNING_INFO => "other", Admin, Free, Off, Any, Respond, Tool(clients::running_info);
+    INVOKE_BROKER_TO_GET_CONSUMER_STATUS => "other", Admin, Free, Off, Any, Respond, Tool(clients::offsets);
+    CONSUME_MESSAGE_DIRECTLY => "other", Admin, Free, Off, Any, Respond, Tool(clients::consume_directly);
+    QUERY_MESSAGE => "other", Admin, Free, Off, Any, Respond, Tool(messages::query);
+    VIEW_MESSAGE_BY_ID => "other", Admin, Free, Off, Any, Respond, Tool(messages::view);
 
-    GET_BROKER_CONFIG => "other", Admin, Free, Off, Any, OnReplica(settings::describe);
-    UPDATE_BROKER_CONFIG => "other", Admin, Free, Off, Any, OnReplica(settings::update);
-    GET_BROKER_RUNTIME_INFO => "other", Admin, Free, Off, Any, OnReplica(statistics::runtime);
-    VIEW_BROKER_STATS_DATA => "other", Admin, Free, Off, Any, Tool(statistics::rates);
-    DELETE_EXPIRED_COMMITLOG => "other", Admin, Free, Off, Any, Tool(admin::delete_expired_log);
-    CLEAN_EXPIRED_CONSUMEQUEUE | CLEAN_UNUSED_TOPIC => "other", Admin, Free, Off, Any, Tool(admin::clean);
-    AUTH_CREATE_USER..=AUTH_LIST_ACL => "other", Admin, Free, Off, Any, Here(acl::receive);
+    GET_BROKER_CONFIG => "other", Admin, Free, Off, Any, Respond, OnReplica(settings::describe);
+    UPDATE_BROKER_CONFIG => "other", Admin, Free, Off, Any, Respond, OnReplica(settings::update);
+    GET_BROKER_RUNTIME_INFO => "other", Admin, Free, Off, Any, Respond, OnReplica(statistics::runtime);
+    VIEW_BROKER_STATS_DATA => "other", Admin, Free, Off, Any, Respond, Tool(statistics::rates);
+    DELETE_EXPIRED_COMMITLOG => "other", Admin, Free, Off, Any, Respond, Tool(admin::delete_expired_log);
+    CLEAN_EXPIRED_CONSUMEQUEUE | CLEAN_UNUSED_TOPIC => "other", Admin, Free, Off, Any, Respond, Tool(admin::clean);
+    AUTH_CREATE_USER..=AUTH_LIST_ACL => "other", Admin, Free, Off, Any, Respond, Here(acl::receive);
 
-    GET_ROUTEINFO_BY_TOPIC => "other", Client, Free, Off, Any, Registry;
-    query if routes::is_query(query) => "other", Admin, Free, Off, Any, Registry;
+    GET_ROUTEINFO_BY_TOPIC => "other", Client, Free, Off, Any, Respond, Registry;
+    query if routes::is_query(query) => "other", Admin, Free, Off, Any, Respond, Registry;
     PUT_KV_CONFIG..=DELETE_KV_CONFIG | GET_KVLIST_BY_NAMESPACE | DELETE_TOPIC_IN_NAMESRV | WIPE_WRITE_PERM_OF_BROKER
-    | ADD_WRITE_PERM_OF_BROKER | GET_NAMESRV_CONFIG | UPDATE_NAMESRV_CONFIG => "other", Admin, Free, Off, Any, Registry;
+    | ADD_WRITE_PERM_OF_BROKER | GET_NAMESRV_CONFIG | UPDATE_NAMESRV_CONFIG => "other", Admin, Free, Off, Any, Respond, Registry;
 
-    CHECK_TRANSACTION_STATE | NOTIFY_CONSUMER_IDS_CHANGED
-    | GET_ALL_CONSUMER_OFFSET..=GET_ALL_DELAY_OFFSET => "other", Client, Free, Off, Any, Unsupported;
-    _ => "other", Admin, Free, Off, Any, Unsupported;
+    _ => "other", Admin, Free, Off, Any, Respond, Unsupported;
 }
 
 /// Returns how long a request may take.

@@ -3,13 +3,13 @@
 //! The leader locks the topic, registers a claim at the name servers, and reads the copy of every other claimant. A
 //! leader that holds the lock says so, and is asked again. Of two concurrent leaders, the later claimant therefore sees
 //! the outcome of the earlier one; a change of leader settles the proposals of its predecessor. Without name servers,
-//! every broker group counts as a claimant.
+//! every broker group of this broker counts as a claimant.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use mq_protocol::cluster::{PutTopicRequest, TopicInfo};
+use mq_protocol::cluster::{PlaceTopicRequest, TopicInfo};
 use mq_protocol::plan;
 use mq_protocol::topic_type::takes_fifo;
 
@@ -31,14 +31,15 @@ impl AdminService {
     pub(super) async fn lock_for_placement(
         &self,
         group: &BrokerGroup,
-        request: &PutTopicRequest,
-        requested: Vec<String>,
+        whole: &PlaceTopicRequest,
         deadline: Instant,
     ) -> Result<(TopicLock, Vec<String>)> {
+        let (request, requested) = (&whole.topic.clone().unwrap_or_default(), whole.placement.clone());
         let topic = resource(&request.namespace, &request.name);
         loop {
             let lock = self.topic_locks.acquire(&group.name, &topic, deadline).await?;
             let own = group.topic(&topic.namespace, &topic.name).map(|known| topic_info(&known));
+            plan::check_expected(whole, own.as_ref())?;
             let was_fifo = own.as_ref().is_some_and(TopicInfo::takes_fifo);
             if own.as_ref().is_some_and(|own| request.create_only || !own.placement.is_empty())
                 || !request.message_type.map_or(was_fifo, takes_fifo)
@@ -75,24 +76,15 @@ impl AdminService {
         let cluster = &self.broker.cluster;
         let cannot_place =
             |reason: &str| retry_later(format!("cannot place FIFO topic {:?}: {reason}", topic.name));
-        let claims =
-            match cluster.name_servers.is_empty() {
-                true => None,
-                false => Some(cluster.name_servers.claim_placement(topic, own, deadline).await.map_err(
-                    |error| cannot_place(&format!("the name servers did not record it: {error}")),
-                )?),
-            };
-        let timeout = survey_timeout(deadline);
-        let ((mut required, _), has_routes) = tokio::join!(
-            cluster.broker_group_names(timeout),
-            cluster.sync_copies(topic, Instant::now() + timeout)
-        );
-        if let Some(claims) = claims {
-            if !has_routes {
-                return Err(cannot_place("no response from the name servers"));
-            }
-            // The claim of a broker group that was retired or forgotten no longer counts.
-            required.retain(|group| claims.contains(group));
+        let required = if cluster.name_servers.is_empty() {
+            cluster.broker_group_names(survey_timeout(deadline)).await.0
+        } else {
+            let claims = cluster.name_servers.claim_placement(topic, own, deadline).await;
+            claims.map_err(|error| cannot_place(&format!("the name servers did not record it: {error}")))?
+        };
+        let has_routes = cluster.sync_copies(topic, Instant::now() + survey_timeout(deadline)).await;
+        if !has_routes && !cluster.name_servers.is_empty() {
+            return Err(cannot_place("no response from the name servers"));
         }
         let routes = &cluster.copies(topic);
         let mut asked: BTreeSet<_> =

@@ -103,7 +103,7 @@ impl AdminService {
     }
 
     /// Returns a local broker group. The name may be empty if there is only one.
-    pub(super) fn group(&self, name: &str) -> Result<Arc<BrokerGroup>> {
+    pub(crate) fn group(&self, name: &str) -> Result<Arc<BrokerGroup>> {
         let groups = &self.broker.cluster.groups;
         let found = if name.is_empty() { groups.only() } else { groups.named(name) };
         match found {

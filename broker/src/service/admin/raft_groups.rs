@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use mq_protocol::cluster::{GetStatusRequest, GetStatusResponse, GroupStatus, MemberStatus};
-use mq_raft::RaftGroup;
 
 use super::AdminService;
 use crate::cluster::{admin, member_status};
@@ -30,11 +29,6 @@ impl MemberReport {
 }
 
 impl AdminService {
-    /// Returns a local member or witness, for the backup and membership RPCs that `mq-raft` serves.
-    pub(crate) fn raft_group(&self, name: &str) -> Option<RaftGroup> {
-        self.witnesses.named(name).or_else(|| Some(self.group(name).ok()?.raft.clone()))
-    }
-
     /// Fetches the status of another member, for a client that cannot reach it. The error is that of the RPC.
     pub(crate) async fn relay_status(
         &self,

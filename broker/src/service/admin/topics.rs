@@ -111,17 +111,18 @@ impl AdminService {
     pub(super) async fn upsert_topic(
         &self,
         group: Arc<BrokerGroup>,
-        PlaceTopicRequest { topic, write_queues, placement }: PlaceTopicRequest,
+        mut request: PlaceTopicRequest,
         term: Term,
         deadline: Instant,
     ) -> Result<AdminResult> {
-        let (started, request) = (Instant::now(), topic.unwrap_or_default());
-        let placement = parse_placement(&placement)?;
-        let mut command = TopicCommand { write_queues, ..settings_command(&request)? };
+        let started = Instant::now();
+        request.placement = parse_placement(&request.placement)?;
+        let topic = request.topic.get_or_insert_default();
+        let mut command = TopicCommand { write_queues: request.write_queues, ..settings_command(topic)? };
         self.inherit(&group, &mut command, deadline).await;
-        let request =
-            PutTopicRequest { group: group.name.clone(), message_type: command.message_type, ..request };
-        let (lock, placement) = self.lock_for_placement(&group, &request, placement, deadline).await?;
+        (topic.group, topic.message_type) = (group.name.clone(), command.message_type);
+        let (lock, placement) = self.lock_for_placement(&group, &request, deadline).await?;
+        let request = request.topic.unwrap_or_default();
         command.placement = placement;
         let level = group.raft.status().feature_level;
         if level < TOPIC_PLACEMENT {

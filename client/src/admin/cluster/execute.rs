@@ -1,5 +1,6 @@
 //! Sends the requests of plans, and reports where they took effect.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt as _;
@@ -90,13 +91,16 @@ impl Cluster {
     }
 
     async fn execute_one(&self, index: usize, mut plan: Plan, replan: Replan<'_>) -> Outcome {
-        let mut attempts = 0;
+        let (mut attempts, mut changed) = (0, BTreeSet::new());
         loop {
             attempts += 1;
             let (mut changes, mut error) = (Vec::new(), None);
             while let (Some(step), None) = (plan.steps.get(changes.len()), &error) {
                 match self.groups.admin.send_step(step).await {
-                    Ok(changed) => changes.push(changed),
+                    Ok(has_changed) => {
+                        changed.extend(has_changed.then(|| step.broker_group.clone()));
+                        changes.push(changed.contains(&step.broker_group));
+                    }
                     Err(failure) => error = Some(failure),
                 }
             }
@@ -105,10 +109,14 @@ impl Cluster {
                 && plan.steps[changes.len()].places()
                 && attempts < ATTEMPTS
                 && let Some(now) = self.read_again(&plan.name).await
-                && let Ok(next) = replan(index, &now)
             {
-                plan = next;
-                continue;
+                match replan(index, &now) {
+                    Ok(next) => {
+                        plan = next;
+                        continue;
+                    }
+                    Err(failure) => error = Some(self.explain(failure).cause().clone()),
+                }
             }
             return Outcome { plan, changes, error };
         }

@@ -27,7 +27,8 @@ impl Actor {
         (topic.group, topic.namespace, topic.name) = self.names(&self.topic);
         let is_fifo = topic.message_type == Some(MessageType::Fifo as u32);
         let placement = is_fifo.then(|| self.broker_group()).into_iter().collect();
-        let request = admin::PlaceTopicRequest { topic: Some(topic), write_queues, placement };
+        let request =
+            admin::PlaceTopicRequest { topic: Some(topic), write_queues, placement, expected: None };
         self.rpc("PlacementAdmin/PlaceTopic", Retry::Unsafe, request).await
     }
 
@@ -38,7 +39,7 @@ impl Actor {
         let topic =
             Some(admin::PutTopicRequest { group, namespace, name, message_type, ..Default::default() });
         let request =
-            admin::PlaceTopicRequest { topic, write_queues: None, placement: vec![self.broker_group()] };
+            admin::PlaceTopicRequest { topic, placement: vec![self.broker_group()], ..Default::default() };
         self.rpc("PlacementAdmin/PlaceTopic", Retry::Safe, request).await
     }
 

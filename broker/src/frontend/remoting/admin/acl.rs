@@ -54,11 +54,7 @@ impl From<InvalidAcl> for Failure {
 
 /// Handles a request with one of the `AUTH_` codes.
 pub(crate) async fn receive(call: &Call, _: &Session) -> Result<Frame> {
-    // The name servers trust this node, so it must not relay requests that it has not checked.
-    if !call.service().guard.is_enabled() {
-        let text = "this broker has auth.mode = \"off\"; manage users with RaftMQ's mqadmin";
-        return Err(Rejection::new(response::NO_PERMISSION, text).into());
-    }
+    call.admin().require_guard()?;
     super::check_size(respond(call).await?)
 }
 
@@ -72,12 +68,12 @@ async fn respond(call: &Call) -> Result<Frame> {
         code::AUTH_DELETE_USER => {
             change(call, request.text("username")?, vec![Change::DeleteUser(DeleteUser {})]).await
         }
-        code::AUTH_GET_USER => match list(call, request.text("username")?).await {
+        code::AUTH_GET_USER => match call.admin().list_users(&call.cx, request.text("username")?).await {
             Err(error) if error.code == ErrorCode::NotFound => Ok(Frame::ok()),
             users => Ok(with_body(users?.first().map(describe_user))),
         },
         code::AUTH_LIST_USER => {
-            let users = list(call, "").await?;
+            let users = call.admin().list_users(&call.cx, "").await?;
             Ok(with_list(users.iter().filter(|user| user.name.contains(filter("filter"))).map(describe_user)))
         }
         code::AUTH_CREATE_ACL | code::AUTH_UPDATE_ACL => {
@@ -92,11 +88,15 @@ async fn respond(call: &Call) -> Result<Frame> {
             change(call, user_of(request.text("subject")?)?, vec![Change::DeleteRules(delete)]).await
         }
         code::AUTH_GET_ACL => {
-            let users = list(call, user_of(request.text("subject")?)?).await.map_err(failure)?;
+            let users = call
+                .admin()
+                .list_users(&call.cx, user_of(request.text("subject")?)?)
+                .await
+                .map_err(failure)?;
             Ok(with_body(users.first().and_then(|user| describe_rules(user, ""))))
         }
         code::AUTH_LIST_ACL => {
-            let users = list(call, "").await?;
+            let users = call.admin().list_users(&call.cx, "").await?;
             let selected = users.iter().filter(|user| subject_of(user).contains(filter("subjectFilter")));
             Ok(with_list(selected.filter_map(|user| describe_rules(user, filter("resourceFilter")))))
         }
@@ -108,10 +108,6 @@ async fn change(call: &Call, user: &str, changes: Vec<Change>) -> Result<Frame> 
     let changes = changes.into_iter().map(|change| AclChange { user: user.to_owned(), change: Some(change) });
     call.admin().change_acl(&call.cx, changes.collect()).await.map_err(failure)?;
     Ok(Frame::ok())
-}
-
-async fn list(call: &Call, name: &str) -> Result<Vec<User>, Error> {
-    call.admin().list_users(&call.cx, name).await
 }
 
 /// RocketMQ reports a missing or duplicate user as `NO_PERMISSION`.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use mq_protocol::cluster::UpdateSettingsRequest;
+use mq_protocol::names::TRACE_TOPIC;
 use mq_remoting::{Frame, Rejection};
 use serde_json::{Value, json};
 
@@ -30,9 +31,9 @@ pub(crate) async fn describe(call: &Call, replica: Replica<'_>) -> Result<Frame>
         "enablePropertyFilter": true,
         "filterServerNums": 0,
         "slaveReadEnable": true,
-        "msgTraceTopicName": "RMQ_SYS_TRACE_TOPIC",
+        "msgTraceTopicName": TRACE_TOPIC,
         "traceOn": true,
-        "traceTopicEnable": replica.has_topic("RMQ_SYS_TRACE_TOPIC"),
+        "traceTopicEnable": replica.has_topic(TRACE_TOPIC),
         // In RocketMQ, whether the broker's own connections use TLS.
         "useTLS": false,
         "raftmq": serde_json::to_value(config).unwrap_or_default(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mq_protocol::cluster::DeleteTopicRequest;
+use mq_protocol::names::TRACE_TOPIC;
 use mq_protocol::topic_type;
 use mq_remoting::{Frame, Rejection};
 use serde::Deserialize;
@@ -17,7 +18,6 @@ use crate::service::data::Topic;
 use crate::service::{TopicSettings, validate};
 
 const MESSAGE_TYPE: &str = "message.type";
-const TRACE_TOPIC: &str = "RMQ_SYS_TRACE_TOPIC";
 const DEFAULT_ATTRIBUTES: [(&str, &str); 4] = [
     ("queue.type", "SimpleCQ"),
     ("cleanup.policy", "DELETE"),
@@ -124,9 +124,10 @@ pub(crate) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 }
 
 pub(crate) async fn list_system(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let (_, topics) = call.admin().current_topics(leader).await?;
-    let has_traces = topics.iter().any(|topic| topic.namespace.is_empty() && topic.name == TRACE_TOPIC);
-    let names = Vec::from_iter(has_traces.then_some(TRACE_TOPIC));
+    let names = match call.admin().current_topic(leader, TRACE_TOPIC).await {
+        Err(error) if error.code == model::ErrorCode::TopicNotFound => Vec::new(),
+        found => found.map(|_| vec![TRACE_TOPIC])?,
+    };
     Ok(Frame::ok().with_json(&json!({ "topicList": names })))
 }
 

@@ -82,6 +82,9 @@ struct Definitions {
 async fn read_cluster(groups: &BrokerGroups, failure: &str) -> CliResult<Cluster> {
     let mut cluster = groups.read(Listing::Settings).await?;
     cluster.gaps.check(&format!("{failure}, because there is no result from"))?;
+    if let Some(error) = cluster.not_found {
+        return Err(error.into());
+    }
     cluster.inventory.groups.retain(|_, contents| contents.state != GroupState::Retired);
     Ok(cluster)
 }

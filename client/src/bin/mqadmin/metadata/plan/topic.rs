@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mq_protocol::cluster::{PutTopicRequest, TopicInfo};
 use mq_protocol::feature_level::TOPIC_PLACEMENT;
-use mq_protocol::plan::{self, Inventory, PlanError, Request, Scope, Step, TopicSpec, placement_of};
+use mq_protocol::plan::{self, Inventory, Plan, PlanError, Request, Scope, Step, TopicSpec, placement_of};
 use mq_protocol::topic_type::{self, takes_fifo};
 
 use super::{Changes, Planner, difference};
@@ -31,7 +31,6 @@ impl Planner<'_> {
             ..PutTopicRequest::default()
         });
         let (layout, placement) = self.lay_out(cluster, &spec, &topic.layout, &mut notes)?;
-        check_limits(cluster, &layout, &placement).map_err(PlanError::Invalid)?;
         if let Some(old) = old_type.filter(|old| takes_fifo(*old) && !takes_fifo(message_type)) {
             let [from, to] = [old, message_type].map(topic_type::name);
             self.check_reorder(&format!("its type from {from} to {to}"))?;
@@ -41,6 +40,7 @@ impl Planner<'_> {
             self.import.allow_several_broker_groups || old_type.is_none_or(takes_fifo);
         (spec.layout, spec.placement) = (layout, Some(placement.clone()));
         let plan = plan::plan_topic(cluster, &spec, &self.scope)?;
+        check_limits(cluster, &spec.layout, &plan).map_err(PlanError::Invalid)?;
         Ok(Changes::new(plan, notes, |step| {
             let copy = existing.iter().find(|(group, _)| *group == step.broker_group).map(|(_, copy)| *copy);
             describe(step, copy, placement != old_placement)
@@ -104,15 +104,18 @@ impl Planner<'_> {
 }
 
 /// Finds what a broker would reject, so that an invalid file changes nothing.
-fn check_limits(cluster: &Inventory, copies: &Copies<Queues>, placement: &[String]) -> Result<(), String> {
+fn check_limits(cluster: &Inventory, copies: &Copies<Queues>, plan: &Plan) -> Result<(), String> {
     if let Some(queues) = copies.values().find(|queues| queues.read > QUEUES_MAX) {
         return Err(format!(
             "it needs {} queues in one broker group, the limit is {QUEUES_MAX}",
             queues.read
         ));
     }
-    let is_spread = !placement.is_empty() && copies.len() > 1;
-    if cluster.ignores_placements && (is_spread || copies.values().any(|copy| copy.write < copy.read)) {
+    let needs_level = |step: &Step| {
+        step.places() && copies.len() > 1
+            || matches!(&step.request, Request::Topic(request) if request.write_queues.is_some())
+    };
+    if cluster.ignores_placements && plan.steps.iter().any(needs_level) {
         return Err(format!("it needs feature level {TOPIC_PLACEMENT}; run `mqadmin feature-level raise`"));
     }
     Ok(())
