@@ -104,6 +104,7 @@ fn five_entrances_follow_the_same_rules() {
     check(&cluster, &CASES);
     cluster.admin("broker-group drain broker-a").run();
     check(&cluster, &WHILE_A_DRAINS);
+    cluster.admin("topic create -t orders --perm 6").exits(0, "broker-a was being drained");
 }
 
 #[test]

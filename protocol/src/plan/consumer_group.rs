@@ -82,7 +82,7 @@ pub fn plan_consumer_group(
             && from_latest != copy.is_some_and(|copy| copy.from_latest)
         {
             plan.warnings.push(format!(
-                "from_latest = {from_latest} is not applied in {group}, because {} exists; reset its offsets instead",
+                "from_latest = {from_latest} has no effect in {group}, because {} exists; use resetOffsetByTime",
                 name.1
             ));
         }

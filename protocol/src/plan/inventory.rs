@@ -24,6 +24,7 @@ pub struct Contents {
     /// Without the marker of a retired broker group.
     pub consumer_groups: BTreeMap<Name, SubscriptionGroupInfo>,
     fifo_topics: usize,
+    is_draining: bool,
 }
 
 impl Contents {
@@ -51,7 +52,13 @@ impl Contents {
             .into_iter()
             .filter(|info| !info.name.starts_with(names::RETIRED_PREFIX))
             .map(|info| ((info.namespace.clone(), info.name.clone()), info));
-        Self { state, topics: topics.collect(), consumer_groups: consumer_groups.collect(), fifo_topics }
+        Self {
+            state,
+            topics: topics.collect(),
+            consumer_groups: consumer_groups.collect(),
+            fifo_topics,
+            is_draining: false,
+        }
     }
 
     /// Replaces the copy of one topic with the one among `listed`, and drops all other topics.
@@ -79,7 +86,19 @@ pub struct Inventory {
 impl Inventory {
     #[must_use]
     pub fn new(groups: impl IntoIterator<Item = (String, Contents)>) -> Self {
-        Self { groups: groups.into_iter().collect(), ..Self::default() }
+        let mut cluster = Self { groups: groups.into_iter().collect(), ..Self::default() };
+        let has_moved = |name: &Name| {
+            !is_derived(&name.1) && cluster.topic(name).iter().any(|(_, copy)| copy.is_writable())
+        };
+        let is_draining =
+            |own: &Contents| own.state == GroupState::ReadOnly && own.topics.keys().any(has_moved);
+        let draining: Vec<_> = cluster.groups.values().map(is_draining).collect();
+        cluster
+            .groups
+            .values_mut()
+            .zip(draining)
+            .for_each(|(own, is_draining)| own.is_draining = is_draining);
+        cluster
     }
 
     #[must_use]
@@ -111,11 +130,10 @@ impl Inventory {
         copies.max_by_key(|copy| (copy.takes_fifo(), copy.is_writable(), copy.permission))
     }
 
-    /// Returns whether a broker group is read-only while another one takes sends.
+    /// Returns whether a broker group is read-only while one of its topics takes sends in another.
     #[must_use]
     pub fn is_draining(&self, broker_group: &str) -> bool {
-        self.groups.get(broker_group).is_some_and(|own| own.state == GroupState::ReadOnly)
-            && self.groups.values().any(|other| other.state == GroupState::Active)
+        self.groups.get(broker_group).is_some_and(|own| own.is_draining)
     }
 
     /// Returns the broker groups that `scope` names, or else those that responded and are not retired.

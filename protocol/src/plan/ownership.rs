@@ -159,7 +159,8 @@ pub fn first_placement(
     if moves && !request.allow_reorder {
         return reject(format!(
             "changing FIFO topic {name:?} from the broker groups {current:?} to {requested:?} would make message \
-             groups lose their order; set allow_reorder to proceed"
+             groups lose their order; if another caller has just created it, repeat the request, or else set \
+             allow_reorder to proceed"
         ));
     }
     match claims.iter().find(|claim| overlap(**claim, (group, &requested))) {

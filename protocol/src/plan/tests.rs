@@ -179,6 +179,10 @@ proptest! {
             false => scope,
         };
         model.run(&plan_topic(&model.inventory(), &wanted, &scope).expect("still valid").steps);
+        if wanted.topic.queues.is_none() {
+            // A new copy may have taken its queues from another model.
+            model.0.values_mut().chain(whole.0.values_mut()).for_each(|copy| (copy.queues, copy.write_queues) = (0, 0));
+        }
         prop_assert_eq!(model, whole);
     }
 
@@ -268,6 +272,16 @@ fn drained_copy_rejoins_the_placement_only_if_it_becomes_writable() {
     assert_eq!(placements(&model, &several, "abc").expect("valid"), ["b:ac", "a:ac", "c:ac"]);
     several.topic.permission = Some(6);
     assert_eq!(placements(&model, &several, "ab").expect("valid"), ["a:ab", "b:ab"]);
+}
+
+#[test]
+fn a_broker_group_drains_only_if_its_sends_go_elsewhere() {
+    let new = |in_b| {
+        let copy = |permission| TopicInfo { permission, ..fifo("b", 0) };
+        let cluster = Model::new([("a", copy(4)), ("b", copy(in_b))]).inventory();
+        topic_targets(&cluster, &spec(|topic| topic.name = "new".into()), &Scope::Default).expect("targets")
+    };
+    assert_eq!((new(6), new(4)), (names("bc"), names("abc")));
 }
 
 #[test]

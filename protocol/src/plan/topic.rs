@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Copies, Inventory, Name, Plan, PlanError, Scope, Step, WRITE, conflict, none_in_service, placement_of,
-    require_responses,
+    Copies, Inventory, Name, Plan, PlanError, Request, Scope, Step, WRITE, conflict, none_in_service,
+    placement_of, require_responses,
 };
 use crate::MessageType;
-use crate::cluster::{PutTopicRequest, TopicInfo};
+use crate::cluster::{PlaceTopicRequest, PutTopicRequest, TopicInfo};
 use crate::feature_level::TOPIC_PLACEMENT;
 use crate::placement::DEFAULT_QUEUES;
 use crate::topic_type::{self, takes_fifo};
@@ -141,6 +141,14 @@ pub fn plan_topic(cluster: &Inventory, spec: &TopicSpec, scope: &Scope) -> Resul
         warnings
             .extend(draining.map(|group| format!("{group} is being drained and gets no copy of {}", name.1)));
     }
+    for Step { broker_group: group, request, .. } in &steps {
+        if let Request::Topic(PlaceTopicRequest { topic: Some(topic), .. }) = request
+            && cluster.is_draining(group)
+            && topic.permission.map_or(copies.is_empty(), |permission| permission & WRITE != 0)
+        {
+            warnings.push(format!("{group} was being drained, and takes sends again with {}", name.1));
+        }
+    }
     let missing = match scope {
         Scope::Default => unseen,
         Scope::Everywhere if !spec.may_spread(copies) => unseen,
@@ -238,7 +246,7 @@ impl<'a> Change<'a> {
         let (topic, old) = (&self.spec.topic, copy.write_queue_count());
         match wanted.filter(|new| *new != old) {
             Some(new) if takes_fifo(topic.message_type.unwrap_or(copy.message_type)) => {
-                self.check_reorder(&format!("its write queues from {old} to {new}"))
+                self.check_reorder(&format!("it from {old} to {new} write queues"))
             }
             _ => Ok(()),
         }
@@ -348,12 +356,25 @@ impl<'a> Change<'a> {
             }
         }
         self.require_several(new)?;
-        match conflict(self.copies) {
-            _ if new.is_empty() || old.is_empty() => Ok(()),
-            Some(conflict) => self.check_reorder(&format!("its placements, where {},", conflict.description)),
-            None if old == new => Ok(()),
-            None => self.check_reorder(&format!("its placement from {} to {}", old.join(","), new.join(","))),
+        if new.is_empty() || old.is_empty() || self.spec.topic.allow_reorder {
+            return Ok(());
         }
+        self.require_agreement()?;
+        match old == new {
+            true => Ok(()),
+            false => {
+                self.check_reorder(&format!("its placement from {} to {}", old.join(","), new.join(",")))
+            }
+        }
+    }
+
+    fn require_agreement(&self) -> Result<(), PlanError> {
+        conflict(self.copies).map_or(Ok(()), |conflict| {
+            self.spec.invalid(format!(
+                "its placements differ ({}); run `mqadmin topic repair` first",
+                conflict.description
+            ))
+        })
     }
 
     /// Returns the placement that all copies must have, or nothing if the change does not concern it.
@@ -370,11 +391,8 @@ impl<'a> Change<'a> {
             return Ok(Vec::new());
         }
         let is_safe = self.is_empty() || topic.allow_reorder;
-        if let Some(conflict) = conflict(self.copies).filter(|_| !is_safe) {
-            let text = conflict.description;
-            return self
-                .spec
-                .invalid(format!("its placements differ: {text}; run `mqadmin topic repair` first"));
+        if !is_safe {
+            self.require_agreement()?;
         }
         if !topic.allow_several_broker_groups && added.iter().all(|group| old.contains(*group)) {
             return Ok(Vec::from_iter(old));

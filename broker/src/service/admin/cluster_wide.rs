@@ -155,18 +155,18 @@ impl AdminService {
         let results = join_all(groups.iter().map(String::as_str).map(read)).await;
         let has_routes = results.iter().any(Result::is_err)
             && cluster.sync_copies(topic, Instant::now() + survey_timeout(deadline)).await;
-        let mut inventory = Inventory { is_partial: !is_listed, ..Inventory::default() };
+        let (mut found, mut unreachable) = (Vec::new(), BTreeMap::new());
         for (group, result) in groups.into_iter().zip(results) {
             if let Ok(contents) = result {
-                inventory.groups.insert(group, contents);
+                found.push((group, contents));
                 continue;
             }
             let has_topic = cluster.copies(topic).iter().any(|copy| copy.broker_group == group);
             let known =
                 (has_topic || has_routes).then(|| ((topic.namespace.clone(), topic.name.clone()), has_topic));
-            inventory.unreachable.insert(group, BTreeMap::from_iter(known));
+            unreachable.insert(group, BTreeMap::from_iter(known));
         }
-        inventory
+        Inventory { unreachable, is_partial: !is_listed, ..Inventory::new(found) }
     }
 
     async fn contents(&self, group: &str, only: Option<&Resource>, deadline: Instant) -> Result<Contents> {

@@ -84,8 +84,8 @@ async fn retire(editor: Editor<'_>, group: &str, options: &RetireOptions) -> Res
     if admin.has_name_servers() {
         forget(admin, group).await?;
     }
-    let next = "remove its [[broker.group]] table from each member's settings and restart the members one at a time, or \
-                stop those that have no other group";
+    let next = "remove its [[broker.group]] and [[remoting.port]] tables from each member's settings and restart the \
+                members one at a time, or stop those that have no other group";
     editor.report(group, &format!("retired; {next}"));
     Ok(())
 }

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use mq_client::admin::cluster::{BrokerGroups, Gaps, Survey};
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest, TopicInfo, TopicRouteGroup};
-use mq_protocol::plan::{self, Name, TopicSpec, is_derived};
+use mq_protocol::plan::{self, Name, Request, TopicSpec, is_derived};
 use mq_protocol::{MessageType, names, topic_type};
 use serde_json::json;
 
@@ -155,10 +155,16 @@ fn specs(create: &CreateTopic) -> CliResult<Vec<TopicSpec>> {
 async fn repair(options: &GlobalOptions, NamedTopic { namespace, topic }: NamedTopic) -> CliResult {
     let (name, groups) = ((namespace, topic), options.broker_groups(&[]).await?);
     let report = groups.change_topic(&name, |cluster| plan::plan_repair(cluster, &name)).await?;
-    if report.outcomes.iter().all(|outcome| outcome.plan.steps.is_empty()) {
-        output::note(format!("the copies of topic {} already agree", plan::display(&name)));
-    }
-    resources::print(options, TOPIC, &report)
+    resources::print(options, TOPIC, &report)?;
+    let (topic, mut steps) =
+        (plan::display(&name), report.outcomes.iter().flat_map(|outcome| &outcome.plan.steps));
+    output::note(match steps.next().map(|step| &step.request) {
+        Some(Request::Topic(request)) => {
+            format!("topic {topic} now has the placement {}", request.placement.join(","))
+        }
+        _ => format!("the copies of topic {topic} already agree"),
+    });
+    Ok(())
 }
 
 /// Groups the topics of several broker groups by name.
