@@ -36,8 +36,14 @@ pub const RUNTIME_SETTINGS: u32 = 7;
 /// Subscriptions are durable, skipped messages are counted by reason, and a recovery fences all cursors.
 pub const SUBSCRIPTIONS: u32 = 8;
 
+/// A consumer group stores the topics that its remoting consumers read in POP mode.
+pub const REMOTING_POP: u32 = 9;
+
+/// The settings that a broker group stores include limits, the switches for automatic creation and its permission.
+pub const RUNTIME_LIMITS: u32 = 9;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 8;
+pub const LATEST: u32 = 9;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]
