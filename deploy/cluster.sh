@@ -29,6 +29,7 @@
 #          --timers NAME    lan (default), wan (for long round trips) or test (wider, for loaded machines)
 #          --groups N|A,B   number (1 to 26) or names of the broker groups; every broker is a member of each (default broker-a)
 #          --pair           every broker group is a master/slave pair on b1 and b2, with its witness on n3
+#          --rocketmq-defaults  the cluster name DefaultCluster, VIP ports, topics created on first send, 32 messages per receive
 #          --secure         require TLS and credentials; the CA, certificates and admin.env go to DIR/security
 #          --allow-plaintext  with --secure or --enforce: clients need credentials but no TLS, which some of them lack
 #          --hosts PATTERN  host name under which the nodes are known, such as localhost; % stands for the node's number
@@ -44,7 +45,7 @@
 # Exit status: 0 done, 1 failed, 2 invalid usage, 3 not found, 4 no leader, 10 reachable but unhealthy.
 set -euo pipefail
 
-readonly CLUSTER=local
+CLUSTER=local
 BROKER_GROUPS=broker-a
 # The nodes, kept in the directory: some may come and go. The first ones of a group are its members at its birth.
 NAME_NODES="n1 n2 n3" BROKER_NODES="b1 b2 b3" GATEWAY_NODES=""
@@ -58,11 +59,11 @@ readonly DONE=0 FAILED=1 USAGE=2 NOT_FOUND=3 UNAVAILABLE=4 UNHEALTHY=10
 
 dir=./cluster-data port_base="" timers="" bin="" network="" enter="" groups="" hosts="" wait_s=60
 sets=() given=" " retired=" "
-json=false pair_layout=false secure=false enforce=false allow_plaintext=false hold=false follow=false purge=false signal=KILL file=""
+json=false pair_layout=false rocketmq_defaults=false secure=false enforce=false allow_plaintext=false hold=false follow=false purge=false signal=KILL file=""
 
 say() { printf '%s\n' "$*"; }
 fail() { local code=$1; shift; printf 'error: %s\n' "$*" >&2; exit "$code"; }
-usage() { sed -n '2,44s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
+usage() { sed -n '2,45s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"; exit "${1:-$DONE}"; }
 
 # shellcheck source=deploy/security.sh
 . "$(dirname "${BASH_SOURCE[0]}")/security.sh"
@@ -264,6 +265,10 @@ create() {
   if $secure; then SECURITY=required PLAINTEXT=$allow_plaintext; create_secrets; fi
   PORT_BASE=$port_base TIMERS=${timers:-lan} NETWORK=$network ENTER=$enter HOSTS=$hosts BROKER_GROUPS=${groups:-$BROKER_GROUPS}
   if [ "$PORT_BASE" = auto ]; then PORT_BASE=$(free_port_base); fi
+  if $rocketmq_defaults; then
+    CLUSTER=DefaultCluster
+    sets=(auto_create_topics=true remoting.vip_channel=true limits.receive_batch_max=32 ${sets[@]+"${sets[@]}"})
+  fi
   if $pair_layout; then BROKER_NODES="b1 b2" WITNESS_NODE=n3; fi
   for node in $NAME_NODES $BROKER_NODES; do mkdir -p "$dir/$node"; done
   for node in $NAME_NODES; do name_settings "$node" >"$dir/$node/config.toml"; done
@@ -277,7 +282,7 @@ keep() {
   {
     printf 'NAME_NODES=%q\nBROKER_NODES=%q\nBROKER_GROUPS=%q\nHOSTS=%q\n' "$NAME_NODES" "$BROKER_NODES" "$BROKER_GROUPS" "${HOSTS:-}"
     printf 'GATEWAY_NODES=%q\nWITNESS_NODE=%q\nPORT_GROUPS=%q\n' "$GATEWAY_NODES" "$WITNESS_NODE" "$PORT_GROUPS"
-    printf 'SECURITY=%q\nPLAINTEXT=%q\n' "$SECURITY" "$PLAINTEXT"
+    printf 'CLUSTER=%q\nSECURITY=%q\nPLAINTEXT=%q\n' "$CLUSTER" "$SECURITY" "$PLAINTEXT"
     printf 'PORT_BASE=%q\nTIMERS=%q\nBIN=%q\nNETWORK=%q\nENTER=%q\nBROKER_SETS=(' \
       "$PORT_BASE" "$TIMERS" "$BIN" "$NETWORK" "$ENTER"
     if [ ${#BROKER_SETS[@]} -gt 0 ]; then printf '%q ' "${BROKER_SETS[@]}"; fi
@@ -303,6 +308,9 @@ load() {
   [ "$port_base" = auto ] || require_unchanged --port-base "$port_base" "$PORT_BASE"
   if $pair_layout && [ -z "$WITNESS_NODE" ]; then
     fail $USAGE "--pair: the cluster in $dir has no witness; omit the option or use another --dir"
+  fi
+  if $rocketmq_defaults && [ "$CLUSTER" != DefaultCluster ]; then
+    fail $USAGE "--rocketmq-defaults: the cluster in $dir was created without it; omit the option or use another --dir"
   fi
   if $secure && [ "$SECURITY" != required ]; then
     fail $USAGE "--secure: the cluster in $dir is not secure; deploy/cluster.sh secure changes that"
@@ -897,6 +905,7 @@ while [ $# -gt 0 ]; do
     --wait) wait_s=$(value "$@"); shift ;;
     --signal) signal=$(value "$@"); signal=${signal#SIG}; shift ;;
     --pair) pair_layout=true ;;
+    --rocketmq-defaults) rocketmq_defaults=true ;;
     --secure) secure=true ;;
     --enforce) enforce=true ;;
     --allow-plaintext) allow_plaintext=true ;;
@@ -953,7 +962,7 @@ if $allow_plaintext && ! $secure && ! $enforce; then fail $USAGE "--allow-plaint
 for option in $given; do
   case $command:$option in
     kill:--signal | status:--json | demo:--json | demo:--hold | down:--purge | logs:-f | logs:--follow | secure:--enforce) ;;
-    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | *:--enforce | demo:--secure | demo:--set | demo:--pair | demo:--groups | demo:--hosts | demo:--network | demo:--enter)
+    *:--signal | *:--json | *:--hold | *:--purge | *:-f | *:--follow | *:--enforce | demo:--secure | demo:--set | demo:--pair | demo:--rocketmq-defaults | demo:--groups | demo:--hosts | demo:--network | demo:--enter)
       fail $USAGE "$command does not take $option (deploy/cluster.sh --help)" ;;
     prepare:--wait | status:--wait | kill:--wait | logs:--wait | endpoints:--wait | down:--wait | demo:--wait | renew-certificates:--wait)
       say "warning: --wait has no effect on $command" >&2 ;;

@@ -36,7 +36,7 @@ pub struct Dev {
     /// Listen address for remoting clients, `mqadmin` and other nodes.
     #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_API_LISTEN)]
     api_listen: String,
-    /// Listen address for the route queries of remoting clients (`namesrvAddr`), which the API port serves too.
+    /// Listen address for the route queries of remoting clients (`namesrvAddr`) and `mqadmin -n`, which the API port serves too.
     /// Default: 127.0.0.1:9876 if it is free and `--api-listen` has its default.
     #[arg(long, value_name = "HOST:PORT")]
     namesrv_listen: Option<String>,
@@ -49,6 +49,10 @@ pub struct Dev {
     /// Listen address for the web console and the HTTP probes.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8082")]
     admin_listen: String,
+    /// Use RocketMQ's defaults: the cluster name `DefaultCluster`, the VIP port (`--api-listen` minus 2) and at most 32
+    /// messages per receive.
+    #[arg(long)]
+    rocketmq_defaults: bool,
 }
 
 /// Returns a warning for each environment variable that looks like a setting, since dev mode ignores them.
@@ -71,7 +75,7 @@ impl Dev {
 
     /// Binds the port for route queries, if there is to be one.
     pub async fn bind_routes_port(&self) -> Result<Option<Bound>, BindError> {
-        let bind = |address| Bound::bind("--namesrv-listen", address, Port::Client);
+        let bind = |address| Bound::bind("--namesrv-listen", address, Port::Api);
         match &self.namesrv_listen {
             Some(address) => bind(address.as_str()).await.map(Some),
             None if self.api_listen == DEFAULT_API_LISTEN => {
@@ -110,6 +114,11 @@ impl Dev {
         config.broker.group = vec![GroupSection { name: "broker-dev".into(), members: vec![member] }];
         config.console.enabled = true;
         config.log.segment_size = 256 << 20;
+        if self.rocketmq_defaults {
+            config.cluster = "DefaultCluster".into();
+            config.remoting.vip_channel = true;
+            config.limits.receive_batch_max = 32;
+        }
         config
     }
 }

@@ -177,9 +177,9 @@ impl Broker {
         self.api_address
     }
 
-    /// Serves the route queries of remoting clients on another port, as a name server would.
+    /// Serves the route queries of remoting clients on another port, as a name server would, and the API for `mqadmin -n`.
     pub fn serve_routes(&mut self, port: Bound) {
-        self.listeners.all.push(port.serve_remoting(self.listeners.routes.clone()));
+        self.listeners.all.push((self.listeners.serve_routes)(port));
     }
 
     /// Returns the broker groups of this process.

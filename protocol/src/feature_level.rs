@@ -42,6 +42,9 @@ pub const REMOTING_POP: u32 = 9;
 /// The settings that a broker group stores include limits, the switches for automatic creation and its permission.
 pub const RUNTIME_LIMITS: u32 = 9;
 
+/// A topic may be named `BenchmarkTest`. Earlier name servers reject every report that has it.
+pub const BENCHMARK_TOPIC: u32 = 9;
+
 /// The highest level this build supports.
 pub const LATEST: u32 = 9;
 

@@ -20,6 +20,8 @@ pub mod names;
 pub mod placement;
 #[doc(hidden)]
 pub mod plan;
+#[doc(hidden)]
+pub mod predefined;
 pub mod shape;
 pub mod signature;
 pub mod sql;

@@ -38,10 +38,9 @@ pub fn retired_marker(broker_group: &str) -> String {
     RETIRED_PREFIX.to_owned() + &broker_group.replace('.', "|")
 }
 
-const SYSTEM_TOPICS: [&str; 9] = [
+const SYSTEM_TOPICS: [&str; 8] = [
     "TBW102",
     "SCHEDULE_TOPIC_XXXX",
-    "BenchmarkTest",
     "RMQ_SYS_TRANS_HALF_TOPIC",
     "RMQ_SYS_TRANS_OP_HALF_TOPIC",
     "TRANS_CHECK_MAX_TIME_TOPIC",

@@ -7,6 +7,9 @@
 
 use std::collections::BTreeMap;
 
+use mq_protocol::names::RETRY_PREFIX;
+use mq_protocol::plan::{INHERIT, READ, WRITE};
+use mq_protocol::predefined::{self, BENCHMARK_TOPIC, StoredCopy};
 use serde_json::{Value, json};
 
 use crate::{Frame, Rejection, request, response, version};
@@ -27,10 +30,6 @@ pub const AUTO_CREATE_TOPIC: &str = "TBW102";
 /// Upper bound on the queues that a producer asks for when it creates a topic.
 const AUTO_CREATE_QUEUES: u32 = 8;
 const ORDER_QUEUES_MAX: u32 = 1_024;
-const RETRY_PREFIX: &str = "%RETRY%";
-const READ: u32 = 4;
-const WRITE: u32 = 2;
-const INHERIT: u32 = 1;
 
 /// Returns the key of a member in [`MEMBER_PORTS`]. Neither name contains a slash.
 #[must_use]
@@ -122,7 +121,9 @@ pub fn respond(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejecti
             // The client asks this broker for further system topics.
             let mut serving = registry.groups().into_iter().filter(|group| !group.down);
             let address = serving.find_map(|mut group| group.addresses.remove(&0));
-            let list = [AUTO_CREATE_TOPIC.to_owned(), reply_topic(registry)];
+            let fixed = [AUTO_CREATE_TOPIC, BENCHMARK_TOPIC, registry.cluster()].map(str::to_owned);
+            let groups = registry.groups().into_iter().map(|group| group.name);
+            let list = Vec::from_iter(fixed.into_iter().chain([reply_topic(registry)]).chain(groups));
             json!({ "topicList": list, "brokerAddr": address }).to_string()
         }
         // Another cluster, or unit topics, which RaftMQ does not have.
@@ -175,6 +176,7 @@ fn reply_topic(registry: &impl Registry) -> String {
 
 fn route(registry: &impl Registry, topic: &str, quoted: bool) -> Result<String, Rejection> {
     let mut copies = registry.queues(topic);
+    copies.extend(unstored(registry, topic, &copies));
     if copies.is_empty() {
         copies = computed(registry, topic)?;
     }
@@ -204,6 +206,20 @@ fn route(registry: &impl Registry, topic: &str, quoted: bool) -> Result<String, 
         order.map(|order| format!(r#""orderTopicConf":{},"#, Value::from(order))).unwrap_or_default(),
         Value::from_iter(copies.iter().map(queue_data)),
     ))
+}
+
+/// Returns the copies of a predefined topic in the broker groups that have not stored it yet.
+fn unstored(registry: &impl Registry, topic: &str, stored: &[Queues]) -> Vec<Queues> {
+    let mut groups = registry.groups();
+    prefer(&mut groups, |group| !group.addresses.is_empty());
+    groups.retain(|group| stored.iter().all(|copy| copy.group.name != group.name));
+    let copy = |group: BrokerGroup| {
+        let stored =
+            stored.iter().map(|copy| StoredCopy { write_queues: copy.write, takes_fifo: copy.ordered });
+        let queues = predefined::queues((registry.cluster(), &group.name), topic, stored)?;
+        Some(Queues { group, read: queues, write: queues, permission: READ | WRITE, ordered: false })
+    };
+    groups.into_iter().filter_map(copy).collect()
 }
 
 /// Returns the route of a topic that clients look up although no broker group stores it.
@@ -379,6 +395,24 @@ mod tests {
         for unknown in ["other_REPLY_TOPIC", "%RETRY%", "%DLQ%readers", ""] {
             assert_eq!(permissions(unknown, |_| ()), "17", "{unknown}");
         }
+    }
+
+    #[test]
+    fn predefined_topics_are_routed_to_groups_that_do_not_store_them() {
+        assert_eq!(permissions("prod", |_| ()), "a6b6");
+        assert_eq!(permissions("BenchmarkTest", |r| r.copies[0].group.down = true), "a6b4");
+        assert_eq!(permissions("b", |r| r.copies[0].group.down = true), "b6");
+
+        let registry = registry(|_| ());
+        let added = |write, ordered| {
+            let stored = [Queues { write, ordered, ..registry.copies[0].clone() }];
+            Vec::from_iter(unstored(&registry, "prod", &stored).into_iter().map(|copy| copy.group.name))
+        };
+        assert_eq!(added(16, false), ["a"]);
+        assert!(
+            added(8, false).is_empty() && added(16, true).is_empty(),
+            "an operator's topic stays as it is"
+        );
     }
 
     #[test]

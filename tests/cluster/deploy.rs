@@ -65,6 +65,14 @@ fn init_writes_private_files_once() {
     init(&dir, "h1 h2 h3").exits(1, "not empty");
     assert_eq!(read(dir.join("admin.env")), environment);
 
+    let familiar = work.path().join("familiar");
+    init(&familiar, "h1 --insecure --rocketmq-defaults").run();
+    let mut print = command(bin_dir().join("mqbroker"), "-p --config");
+    let settings = print.arg(familiar.join("hosts/h1/broker.toml")).run();
+    for setting in ["auto_create_topics = true", "vip_channel = true", "receive_batch_max = 32"] {
+        assert!(settings.contains(setting), "{settings}");
+    }
+
     let open = work.path().join("open");
     init(&open, "h1 h2 --insecure").exits(0, "tolerates no failure");
     assert!(!open.join("pki").exists() && !read(open.join("hosts/h1/broker.toml")).contains("tls"));

@@ -4,7 +4,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mq_remoting::{Client, Frame, request, response};
-use mq_tests::{Background, Cluster, CommandExt, TIMEOUT, bin_dir, block_on, read, wait_for, wait_until};
+use mq_tests::{
+    Background, Cluster, CommandExt, TIMEOUT, bin_dir, block_on, command, read, wait_for, wait_until,
+};
 use mq_timing::speed_bounds;
 use serde_json::Value;
 
@@ -26,8 +28,8 @@ fn await_leaders(cluster: &Cluster, description: &str, condition: impl Fn(&[Stri
     wait_for(description, TIMEOUT, || leaders(&name_server, "orders").filter(|found| condition(found)))
 }
 
-/// Sends a message to queue 0 of `orders` and returns its queue offset.
-async fn send(client: &mut Client) -> u64 {
+/// Builds a send to queue 0 of `orders`.
+fn send_request() -> Frame {
     let fields = [
         ("a", "producers"),
         ("b", "orders"),
@@ -40,8 +42,12 @@ async fn send(client: &mut Client) -> u64 {
     let request =
         fields.iter().fold(Frame::request(request::SEND_MESSAGE_V2), |frame, (k, v)| frame.with(k, v));
     let properties = format!("UNIQ_KEY\u{1}{:032X}\u{2}", mq_runtime::random::u64());
-    let (request, deadline) =
-        (request.with("h", 0).with("i", properties).with_body("x"), Instant::now() + TIMEOUT);
+    request.with("h", 0).with("i", properties).with_body("x")
+}
+
+/// Sends a message to `orders` and returns its queue offset.
+async fn send(client: &mut Client) -> u64 {
+    let (request, deadline) = (send_request(), Instant::now() + TIMEOUT);
     let response = loop {
         let started = Instant::now();
         let response = client.call(request.clone()).await.expect("a response");
@@ -189,5 +195,35 @@ fn dev_broker_answers_route_queries_on_the_port_that_it_prints() {
         assert_eq!(leaders(&names, "TBW102"), Some(vec![api.clone()]));
         assert_eq!(send_once(&api), 0);
         assert_eq!(leaders(&names, "orders"), Some(vec![api]));
+        command(bin_dir().join("mqadmin"), &format!("-n {names} topicList")).exits(0, "orders");
     }
+}
+
+#[test]
+fn cluster_with_rocketmq_defaults_has_the_predefined_topics() {
+    let cluster = Cluster::builder().three_groups().rocketmq_defaults().start();
+    let name_server = cluster.address("n1", "api");
+    let all = wait_for("every group has a route", TIMEOUT, || {
+        leaders(&name_server, "DefaultCluster").filter(|found| found.len() == 3)
+    });
+    let call = |address: &str, request: Frame| {
+        let response = block_on(async { Client::connect(address).await?.call(request).await });
+        response.ok().filter(|response| response.code == response::SUCCESS)
+    };
+    let (host, port) = all[1].rsplit_once(':').expect("a port");
+    let vip = format!("{host}:{}", port.parse::<u16>().expect("a number") - 2);
+    for (topic, groups) in [("DefaultCluster", 3), ("BenchmarkTest", 3), ("broker-b", 1)] {
+        // Without a template topic, only a predefined topic is created.
+        let send = send_request().with("b", topic).with("c", "none");
+        wait_for("the send succeeds", TIMEOUT, || call(&vip, send.clone()));
+        wait_until("the name servers have the copy", || {
+            cluster.admin(&format!("topic route --topic {topic}")).ok().is_ok()
+        });
+        assert_eq!(leaders(&name_server, topic).map(|found| found.len()), Some(groups), "{topic}");
+    }
+    // A consumer may come first.
+    let offset =
+        Frame::request(request::GET_MAX_OFFSET).with("topic", "BenchmarkTest").with("queueId", 1_023);
+    assert_eq!(wait_for("the offset", TIMEOUT, || call(&all[2], offset.clone())).text("offset"), Ok("0"));
+    cluster.admin("-c DefaultCluster updateTopic -t wide -r 4 -w 16 -p 7").exits(0, "16 read queues");
 }

@@ -65,6 +65,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// Uses RocketMQ's defaults, among them the cluster name `DefaultCluster`.
+    pub fn rocketmq_defaults(mut self) -> Self {
+        self.options.push("--rocketmq-defaults".to_owned());
+        self
+    }
+
     /// Overrides a setting on every broker, including those added later.
     pub fn set(mut self, key: &str, value: &str) -> Self {
         self.options.extend(["--set".to_owned(), format!("{key}={value}")]);

@@ -140,18 +140,23 @@ impl BrokerGroup {
     /// Fails unless the group's feature level supports remoting clients.
     pub(crate) fn require_remoting(&self) -> Result<(), BrokerError> {
         if !self.supports_remoting.load(Ordering::Relaxed) {
-            let (name, level, needed) =
-                (&self.name, self.raft.status().feature_level, feature_level::REMOTING);
-            if level < needed {
-                let detail = format!(
-                    "the remoting protocol needs feature level {needed}, and broker group {name:?} is at {level}; \
-                     upgrade all nodes and run `mqadmin feature-level raise`"
-                );
-                return Err(BrokerError::Unsupported { detail });
-            }
+            self.require_level(feature_level::REMOTING, "the remoting protocol")?;
             self.supports_remoting.store(true, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Fails while the group is below the feature level that `feature` needs.
+    pub(crate) fn require_level(&self, needed: u32, feature: &str) -> Result<(), BrokerError> {
+        let (name, level) = (&self.name, self.raft.status().feature_level);
+        if level >= needed {
+            return Ok(());
+        }
+        let detail = format!(
+            "{feature} needs feature level {needed}, and broker group {name:?} is at {level}; upgrade all nodes \
+             and run `mqadmin feature-level raise`"
+        );
+        Err(BrokerError::Unsupported { detail })
     }
 
     /// Subscribes to leadership changes.
@@ -278,6 +283,9 @@ impl BrokerGroup {
         term: Term,
         deadline: Instant,
     ) -> Result<ItemResult, BrokerError> {
+        if command.name == mq_protocol::predefined::BENCHMARK_TOPIC {
+            self.require_level(feature_level::BENCHMARK_TOPIC, "the topic BenchmarkTest")?;
+        }
         let item = encode_command(command::TOPIC, command);
         self.propose_one(item, &command.name, term, deadline).await
     }

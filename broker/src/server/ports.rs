@@ -37,8 +37,8 @@ struct GroupPort {
 /// The running listeners.
 pub(super) struct Listeners {
     pub all: Vec<Listener>,
-    /// Serves a port that belongs to no broker group.
-    pub routes: Remoting,
+    /// Serves route queries and the API on a further port, which belongs to no broker group.
+    pub serve_routes: Box<dyn Fn(Bound) -> Listener + Send + Sync>,
 }
 
 impl Ports {
@@ -133,8 +133,12 @@ impl Ports {
             security.clone(),
             started.clone(),
         ));
-        all.push(frontend::serve(api, api_routes, connections.api, tls.api(), started.clone()));
-        Listeners { all, routes }
+        let (security, started) = (tls.api(), started.clone());
+        let serve_api = move |port| {
+            frontend::serve(port, api_routes.clone(), connections.api, security.clone(), started.clone())
+        };
+        all.push(serve_api(api));
+        Listeners { all, serve_routes: Box::new(move |port| serve_api(port.with_remoting(routes.clone()))) }
     }
 }
 

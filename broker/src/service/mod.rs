@@ -16,6 +16,7 @@ pub mod metrics;
 mod offsets;
 mod placement;
 mod pop;
+mod predefined;
 mod relay;
 pub(crate) mod remoting_pull;
 mod routing;

@@ -250,6 +250,11 @@ impl BrokerService {
         {
             return Ok(group.has_subscription_group(&resource("", owner), deadline).await?.then_some(1));
         }
+        if remoting.is_some()
+            && let Some(queues) = self.predefined_queues(group, name, deadline).await
+        {
+            return Ok(Some(queues));
+        }
         if creates || has_message_group(request) {
             self.cluster.sync_copies(name, deadline).await;
         }

@@ -144,6 +144,11 @@ impl Sessions {
                 pushed.into_iter().flatten().next()
             }
             Some(Recipient::ProducerGroup(_)) => {
+                // RocketMQ's proxy sends on connections without heartbeats, and discards the checks that arrive on those.
+                let has_heartbeat = |session: &Arc<Session>| !session.info.lock().client_id.is_empty();
+                if sessions.iter().any(has_heartbeat) {
+                    sessions.retain(has_heartbeat);
+                }
                 let turn = turn(request) % sessions.len().max(1);
                 sessions.rotate_left(turn);
                 for session in &sessions {

@@ -31,9 +31,9 @@ pub struct Topic {
 }
 
 /// Permission bit of a topic that may be read.
-pub const READ: u32 = 4;
+pub const READ: u32 = mq_protocol::plan::READ;
 /// Permission bit of a topic that may be written.
-pub const WRITE: u32 = 2;
+pub const WRITE: u32 = mq_protocol::plan::WRITE;
 
 impl Topic {
     /// Returns whether the topic accepts sends.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use mq_protocol::cluster::TopicRouteGroup;
+use mq_protocol::plan::READ;
 use mq_protocol::v2::messaging_service_server::MessagingService;
 use mq_protocol::{headers, names, topic_type, v2};
 use tonic::{Request, Response, Status, Streaming};
@@ -14,9 +15,6 @@ use super::status;
 use crate::error::NameError;
 use crate::node::Node;
 use crate::route_table::resource;
-
-/// The permission bit of a topic that may be read.
-const READ: u32 = 4;
 
 pub(crate) struct RouteApi {
     pub node: Arc<Node>,

@@ -33,6 +33,14 @@ use crate::{names, placement, topic_type};
 pub const WRITE: u32 = 2;
 /// The permission bit for receives.
 pub const READ: u32 = 4;
+/// The permission bit with which RocketMQ marks a template for new topics. It is accepted, but not stored.
+pub const INHERIT: u32 = 1;
+
+/// Removes [`INHERIT`] from a valid permission. An invalid one stays as it is, for the error message.
+#[must_use]
+pub fn stored_permission(permission: u32) -> u32 {
+    if permission <= READ | WRITE | INHERIT { permission & !INHERIT } else { permission }
+}
 
 /// How often an executor plans a change when leaders reject its placement, because other callers were faster.
 pub const ATTEMPTS: usize = 5;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Copies, Inventory, Name, Plan, PlanError, Request, Scope, Step, WRITE, conflict, none_in_service,
-    placement_of, require_responses,
+    placement_of, require_responses, stored_permission,
 };
 use crate::MessageType;
 use crate::cluster::{PlaceTopicRequest, PutTopicRequest, TopicInfo};
@@ -110,6 +110,7 @@ pub fn plan_topic(cluster: &Inventory, spec: &TopicSpec, scope: &Scope) -> Resul
         }
     };
     let mut spec = spec.clone();
+    spec.topic.permission = spec.topic.permission.map(stored_permission);
     if copies.is_empty() && !spec.is_one_of_many {
         require_holders("exists")?;
     }
@@ -278,14 +279,13 @@ impl<'a> Change<'a> {
         });
         let present = old.map_or(0, |old| old.queues);
         if let Some((read, write)) = read.zip(write) {
+            let name = &spec.topic.name;
             if read < write {
-                return spec.invalid(format!(
-                    "{read} read queues are fewer than its {write} write queues, whose messages could not be read; \
-                     lower the write queues too"
+                self.warnings.push(format!(
+                    "{name} gets {write} read queues in {group} instead of {read}, so that every write queue is read"
                 ));
             }
-            if read < present {
-                let name = &spec.topic.name;
+            if read.max(write) < present {
                 self.warnings.push(format!(
                     "{group} keeps the {present} read queues of {name}; queues are never removed"
                 ));
@@ -294,7 +294,7 @@ impl<'a> Change<'a> {
         let model = self.cluster.model(&spec.name()).filter(|_| old.is_none());
         let topic = PutTopicRequest {
             group,
-            queues: read.or(write).map(|count| count.max(present)).or(model.map(|model| model.queues)),
+            queues: read.max(write).map(|count| count.max(present)).or(model.map(|model| model.queues)),
             permission: permission.or(model.map(|model| model.permission)),
             message_type: spec.topic.message_type.or(model.map(|model| model.message_type)),
             ..spec.topic.clone()

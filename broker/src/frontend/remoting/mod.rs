@@ -31,7 +31,7 @@ use parking_lot::RwLock;
 
 use self::call::Call;
 use self::failure::{Failure, Result};
-use self::requests::{Handler, spec};
+use self::requests::{Handler, reads_queues, spec};
 use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext, TermFence};
 use crate::service::sessions::Session;
 use crate::service::{AdminService, Leader};
@@ -102,6 +102,9 @@ async fn receive(call: &Call, session: &Session) -> Result<Frame> {
 
 /// Handles a request on the leader of its broker group.
 async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    if let Some(topic) = call.request.optional_text("topic").filter(|_| reads_queues(call.request.code)) {
+        call.service().create_if_predefined(leader, topic).await?;
+    }
     match spec(call.request.code).handler {
         Handler::OnLeader(execute) | Handler::Both(_, execute) => execute(call, leader).await,
         Handler::OnReplica(run) => admin::check_size(run(call, leader.replica()).await?),

@@ -195,6 +195,19 @@ requests! {
     _ => "other", Admin, Free, Off, Any, Respond, Unsupported;
 }
 
+/// Returns whether a request reads the queues of the topic that it names, and so needs a predefined one to be stored.
+pub(super) fn reads_queues(code: i32) -> bool {
+    matches!(spec(code).role, Role::Consumer)
+        || matches!(
+            code,
+            GET_MIN_OFFSET
+                | GET_MAX_OFFSET
+                | SEARCH_OFFSET_BY_TIMESTAMP
+                | GET_TOPIC_STATS_INFO
+                | GET_TOPIC_CONFIG
+        )
+}
+
 /// Returns how long a request may take.
 pub(super) fn timeout(request: &Frame) -> Duration {
     match spec(request.code).timeout {

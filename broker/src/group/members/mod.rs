@@ -8,7 +8,6 @@ mod locks;
 pub(crate) mod queue_sharing;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use futures::future::try_join_all;
@@ -17,7 +16,7 @@ use mq_protocol::command;
 use mq_store::Term;
 use mq_store::item::EncodedItem;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, RwLock};
+use tokio::sync::{Notify, RwLock, watch};
 
 use self::contacts::{Contacts, MemberId, SILENCE_MS};
 pub(crate) use self::locks::LockRequest;
@@ -36,7 +35,7 @@ pub(crate) struct Liveness {
     /// Consumer groups with a new retry topic that the name servers do not have yet, and the log index of its creation.
     unrouted: Mutex<BTreeMap<String, u64>>,
     /// Log index of the last topic change that the name servers have.
-    reported_index: AtomicU64,
+    reported_index: watch::Sender<u64>,
     /// Signals that members may have to be notified.
     pub changed: Notify,
     /// Excludes heartbeats during an eviction. Otherwise one could find its member present just before the removal.
@@ -46,9 +45,16 @@ pub(crate) struct Liveness {
 impl Liveness {
     /// Records that the name servers have all topic changes up to log index `index`.
     pub(crate) fn topics_reported(&self, index: u64) {
-        if self.reported_index.fetch_max(index, Ordering::Relaxed) < index {
+        let raise = |reported: &mut u64| std::mem::replace(reported, index.max(*reported)) < index;
+        if self.reported_index.send_if_modified(raise) {
             self.changed.notify_one();
         }
+    }
+
+    /// Waits until the name servers have all topic changes up to log index `index`, but at most for `timeout`.
+    pub(crate) async fn wait_for_report(&self, index: u64, timeout: std::time::Duration) {
+        let mut reported = self.reported_index.subscribe();
+        let _ = tokio::time::timeout(timeout, reported.wait_for(|reported| *reported >= index)).await;
     }
 
     pub(crate) fn retry_topic_created(&self, group: &str, index: u64) {
@@ -58,7 +64,7 @@ impl Liveness {
 
     /// Returns, once each, the consumer groups whose new retry topic has a route.
     pub(crate) fn take_routed(&self) -> Vec<String> {
-        let reported = self.reported_index.load(Ordering::Relaxed);
+        let reported = *self.reported_index.borrow();
         self.unrouted.lock().extract_if(.., |_, index| *index <= reported).map(|(group, _)| group).collect()
     }
 }

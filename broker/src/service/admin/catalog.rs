@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
 
+use super::cluster_wide::survey_timeout;
 use super::{AdminService, TopicSettings};
 use crate::model::{BrokerError, Result, resource};
 use crate::service::Leader;
@@ -82,7 +83,12 @@ impl AdminService {
     ) -> Result<()> {
         list.iter().try_for_each(|settings| settings.check(group))?;
         let set = |settings| async move { self.set_topic(group, &settings, term, deadline).await };
-        stream::iter(list).map(set).buffer_unordered(CONCURRENT_WRITES).try_collect().await
+        stream::iter(list).map(set).buffer_unordered(CONCURRENT_WRITES).try_collect::<()>().await?;
+        // As on RocketMQ, the caller may ask for the route at once.
+        if self.broker.cluster.routes.has_name_servers() {
+            group.members.wait_for_report(group.open()?.view.topics_index(), survey_timeout(deadline)).await;
+        }
+        Ok(())
     }
 
     /// Creates or updates consumer groups.

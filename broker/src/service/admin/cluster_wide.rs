@@ -89,7 +89,14 @@ impl AdminService {
         validate::writable_topic(&resource(&topic.namespace, &topic.name))?;
         settings_command(topic)?;
         let send = |group: String, request: PlaceTopicRequest| async move {
-            self.in_broker_group(cx, &group, &request, self.place_topic(cx, &request)).await
+            match self.in_broker_group(cx, &group, &request, self.place_topic(cx, &request)).await {
+                // The first release has no `PlaceTopic`, and stores no placement.
+                Err(error) if error.code == ErrorCode::NotImplemented && request.write_queues.is_none() => {
+                    let topic = request.topic.unwrap_or_default();
+                    self.in_broker_group(cx, &group, &topic, self.put_topic(cx, &topic)).await
+                }
+                result => result,
+            }
         };
         self.apply_topic(&topic.clone().into(), &Scope::Default, send, cx.respond_by()).await
     }
@@ -170,7 +177,8 @@ impl AdminService {
     }
 
     async fn contents(&self, group: &str, only: Option<&Resource>, deadline: Instant) -> Result<Contents> {
-        let topics = self.list_topics_in(group, only, true, deadline).await?.topics;
+        // Only a new topic is planned among all others, and their messages do not matter for that.
+        let topics = self.list_topics_in(group, only, only.is_some(), deadline).await?.topics;
         let mut markers = Vec::new();
         if topics.is_empty() && only.is_none() {
             let (cx, name) = (survey_context(deadline), names::retired_marker(group));

@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use mq_protocol::MessageType;
 use mq_protocol::cluster::{PlaceTopicRequest, PutTopicRequest};
-use mq_protocol::plan::{Contents, Inventory, PlanError, Request, Scope, TopicSpec, is_derived, plan_topic};
+use mq_protocol::plan::{
+    Contents, Inventory, PlanError, READ, Request, Scope, TopicSpec, WRITE, is_derived, plan_topic,
+};
 use mq_protocol::topic_type::{self, takes_fifo};
 use mq_store::Term;
 
@@ -71,31 +73,30 @@ impl TopicSettings {
     fn plan_alone(&self, group: &BrokerGroup) -> Result<(TopicSpec, PlaceTopicRequest)> {
         let Self { ref name, read_queues, write_queues, permission, message_type } = *self;
         validate::topic(&resource("", name))?;
-        let (queues, permission) = (Some(read_queues), Some(permission));
-        let topic =
-            PutTopicRequest { name: name.clone(), queues, permission, message_type, ..Default::default() };
-        settings_command(&topic)?;
+        let known = group.topic("", name).map(|known| topic_info(&known));
+        // In RocketMQ, no queues is another way to deny reads or writes.
+        let denied = if read_queues == 0 { READ } else { 0 } | if write_queues == 0 { WRITE } else { 0 };
+        let write_queues = match (write_queues, &known) {
+            (0, Some(known)) => known.write_queue_count(),
+            (0, None) => read_queues.max(1),
+            _ => write_queues,
+        };
+        let queues = Some(read_queues.max(write_queues));
+        let mut topic = PutTopicRequest {
+            name: name.clone(),
+            queues,
+            permission: Some(permission),
+            message_type,
+            ..Default::default()
+        };
+        topic.permission = settings_command(&topic)?.permission.map(|permission| permission & !denied);
         let reject = |text: String| Err(BadRequest(format!("topic {name:?}: {text}")).into());
-        if !(1..=read_queues).contains(&write_queues) {
-            return reject(format!(
-                "write queues must be 1 to the {read_queues} read queues, got {write_queues}"
-            ));
-        }
         if let Some(kind) =
             message_type.filter(|kind| *kind != MessageType::Normal as u32 && is_derived(name))
         {
             return reject(format!(
                 "retry and dead-letter topics are NORMAL, got {}",
                 topic_type::name(kind)
-            ));
-        }
-        let known = group.topic("", name).map(|known| topic_info(&known));
-        // These tools show no warning, so the planner must not keep more queues than they ask for.
-        if let Some(queues) = known.as_ref().map(|known| known.queues).filter(|queues| read_queues < *queues)
-        {
-            return reject(format!(
-                "queues are never removed, so read queues must be at least {queues}, got {read_queues}; \
-                 lower only the write queues"
             ));
         }
         let topic = PutTopicRequest { queues: Some(write_queues), ..topic };

@@ -9,6 +9,7 @@ use mq_protocol::cluster::{
     PutTopicRequest, QueueInfo, TopicCommand, topic_command,
 };
 use mq_protocol::feature_level::TOPIC_PLACEMENT;
+use mq_protocol::plan::{READ, WRITE, stored_permission};
 use mq_protocol::topic_type::{self, MIXED, takes_fifo};
 use mq_store::{QueueId, Term};
 
@@ -184,8 +185,9 @@ pub(super) fn settings_command(request: &PutTopicRequest) -> Result<TopicCommand
     if let Some(queues) = request.queues.filter(|queues| !(1..=MAX_QUEUES).contains(queues)) {
         return Err(BadRequest(format!("queues must be 1 to {MAX_QUEUES}, got {queues}")));
     }
-    if let Some(permission) = request.permission.filter(|permission| !matches!(permission, 0 | 2 | 4 | 6)) {
-        return Err(BadRequest(format!("permission must be 0, 2, 4 or 6, got {permission}")));
+    let permission = request.permission.map(stored_permission);
+    if let Some(permission) = permission.filter(|permission| *permission > READ | WRITE) {
+        return Err(BadRequest(format!("permission must be 0 to 7, got {permission}")));
     }
     if let Some(kind) = request.message_type.filter(|number| !topic_type::is_known(*number)) {
         let allowed = format!("1 (NORMAL) to 6 (PRIORITY) or {MIXED} (MIXED)");
@@ -198,7 +200,7 @@ pub(super) fn settings_command(request: &PutTopicRequest) -> Result<TopicCommand
         namespace: request.namespace.clone(),
         name: request.name.clone(),
         queues: request.queues,
-        permission: request.permission,
+        permission,
         message_type: request.message_type,
         allow_reorder: request.allow_reorder,
         ..TopicCommand::default()

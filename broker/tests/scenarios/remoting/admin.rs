@@ -100,6 +100,24 @@ async fn follower_serves_changes_progress_and_rates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn topic_settings_that_rocketmq_accepts_hide_no_message() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    for (request, expected) in [
+        (put_topic("t", 8, 16, "").with("perm", 7), [16, 16, 6]),
+        (put_topic("t", 4, 8, "+message.type=UNSPECIFIED"), [16, 8, 6]),
+        (put_topic("t", 16, 0, ""), [16, 8, 4]),
+        (put_topic("t", 0, 8, ""), [16, 8, 2]),
+        (put_topic("t", 20, 20, "").with("perm", 5), [20, 20, 4]),
+    ] {
+        ok(client, request).await;
+        let stored = topic(client, "t").await;
+        assert_eq!(["readQueueNums", "writeQueueNums", "perm"].map(|key| stored[key].clone()), expected);
+    }
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
     let (_env, configs, brokers) = started(1).await;
     let client = &mut connect(&configs[0]).await;
@@ -113,15 +131,12 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
         Frame::request(request::UPDATE_AND_CREATE_TOPIC_LIST).with_json(&json!({ "topicConfigList": list }))
     };
     let requests = [
-        (put_topic("t", 2, 2, ""), "queues are never removed"),
         (put_topic("t", 8, 8, ""), "from 4 to 8 write queues"),
-        (put_topic("new", 2, 3, ""), "1 to the 2 read queues, got 3"),
-        (put_topic("new", 2, 0, ""), "got 0"),
         (put_topic("new", 1_025, 1, ""), "1 to 1024, got 1025"),
         (put_topic("new", -1, 1, ""), "readQueueNums"),
         (put_topic("a b", 1, 1, ""), "not allowed"),
         (put_topic("TBW102", 1, 1, ""), "reserved"),
-        (put_topic("new", 1, 1, "").with("perm", 7), "got 7"),
+        (put_topic("new", 1, 1, "").with("perm", 8), "0 to 7, got 8"),
         (put_topic("new", 1, 1, "+message.type=LITE"), "got \"LITE\""),
         (put_topic("new", 1, 1, "+reserve.time=5"), "reserve.time=5"),
         (put_topic("new", 1, 1, "+colour=red"), "\"colour\""),

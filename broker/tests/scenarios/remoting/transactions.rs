@@ -32,6 +32,25 @@ fn heartbeat(client_id: &str, group: &str) -> Frame {
     Frame::request(request::HEART_BEAT).with_json(&body)
 }
 
+/// RocketMQ's proxy sends on some connections, and expects the checks on another one.
+#[tokio::test(flavor = "multi_thread")]
+async fn checks_prefer_a_connection_with_heartbeats() {
+    let (_env, configs, brokers) = started(1).await;
+    put_topic(&configs[0], "t", MessageType::Normal).await;
+    let (sender, checker) = (&mut connect(&configs[0]).await, &mut connect(&configs[0]).await);
+    ok(checker, heartbeat("proxy", "producers")).await;
+    for _ in 0..8 {
+        let properties = [("TRAN_MSG", "true"), ("CHECK_IMMUNITY_TIME_IN_SECONDS", "1")];
+        ok(sender, send("t", 0, "a", &properties).with("f", 4)).await;
+    }
+    for _ in 0..8 {
+        checker.server_request(request::CHECK_TRANSACTION_STATE).await.expect("a check");
+    }
+    sender.timeout = std::time::Duration::from_millis(100);
+    assert!(sender.server_request(request::CHECK_TRANSACTION_STATE).await.is_err());
+    stop(brokers).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_first_matching_decision_counts() {
     let (_env, configs, brokers) = started(3).await;

@@ -46,6 +46,9 @@ pub(crate) struct Init {
     /// Leave out TLS and access control: whoever reaches a port is an administrator
     #[arg(long)]
     insecure: bool,
+    /// Use RocketMQ's defaults: the VIP ports, topics that the first send creates, and at most 32 messages per receive
+    #[arg(long)]
+    rocketmq_defaults: bool,
 }
 
 pub(crate) fn run(options: &GlobalOptions, arguments: &Init) -> CliResult {

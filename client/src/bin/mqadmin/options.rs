@@ -107,15 +107,39 @@ impl GlobalOptions {
         }
     }
 
-    /// Chooses between the local name server and the local broker if no address is given.
+    /// Chooses between the local name server and the local broker if no address is given. If the only name server is a
+    /// broker that has none, such as `mqbroker dev`, uses it as a broker.
     pub(crate) async fn select_default_server(&mut self) -> CliResult {
-        if self.namesrv.is_none() && self.broker.is_none() && name_servers_from_environment()?.is_empty() {
-            self.has_local_name_server = self.prefers_name_server(LOCAL_NAME_SERVER, LOCAL_BROKER).await?;
+        if self.broker.is_some() {
+            return Ok(());
+        }
+        let named = match self.namesrv.as_deref() {
+            Some(list) => host_port::split_list(list),
+            None => name_servers_from_environment()?,
+        };
+        match &named[..] {
+            [] => {
+                self.has_local_name_server = self.prefers_name_server(LOCAL_NAME_SERVER, LOCAL_BROKER).await?
+            }
+            [address] if self.is_standalone_broker(address).await? => {
+                (self.namesrv, self.broker) = (None, Some(address.clone()));
+            }
+            _ => {}
         }
         Ok(())
     }
 
-    /// An open port does not prove that there is a name server: `mqbroker dev` serves only remoting clients on it.
+    async fn is_standalone_broker(&self, address: &str) -> CliResult<bool> {
+        let admin = self.admin()?;
+        // A broker does not implement this request.
+        if !matches!(admin.cluster_names().await, Err(AdminError::Failed(_))) {
+            return Ok(false);
+        }
+        let status = admin.broker_status(address, "").await;
+        Ok(status.is_ok_and(|status| status.groups.iter().all(|group| !group.uses_name_servers)))
+    }
+
+    /// An open port does not prove that there is a name server: `mqbroker dev` listens on it too.
     async fn prefers_name_server(&self, name_server: &str, broker: &str) -> CliResult<bool> {
         let is_open = is_listening(name_server);
         if !is_open || !is_listening(broker) {

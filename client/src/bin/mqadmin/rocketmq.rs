@@ -338,12 +338,6 @@ pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> Cli
 
 impl UpdateTopic {
     fn translate(self) -> CliResult<CreateTopic> {
-        if let (Some(read), Some(write)) = (self.read_queues, self.write_queues)
-            && read < write
-        {
-            let text = "there must be at least as many read queues as write queues";
-            return Err(CliError::usage(format!("-r {read} -w {write}: {text}")));
-        }
         let message_type = self.attributes.as_deref().map(message_type).transpose()?.flatten();
         match (self.order, message_type) {
             (Some(true), Some(kind)) if !topic_type::takes_fifo(kind) => {

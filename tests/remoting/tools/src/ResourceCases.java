@@ -23,7 +23,8 @@ final class ResourceCases {
         }
         c.mqadmin("updateTopic -c %s -t %s -r 4 -w 3", cluster, c.topic);
         if (c.isRaftMq) {
-            c.rejected(29, "queues are never removed", "updateTopic -c %s -t %s -r 3 -w 3", cluster, c.topic);
+            // The fourth queue stays readable.
+            c.mqadmin("updateTopic -c %s -t %s -r 3 -w 3 -p 7", cluster, c.topic);
             c.rejected(29, "topicSysFlag", "updateTopic -c %s -t %s -u true", cluster, c.topic);
         }
         for (String address : masters.values()) {

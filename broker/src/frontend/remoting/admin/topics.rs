@@ -61,7 +61,9 @@ impl TopicConfig {
         let mut message_type = None;
         for (key, value) in self.attributes.iter().flatten() {
             match key.trim_start_matches(['+', '-']) {
-                MESSAGE_TYPE if key.starts_with('-') => message_type = Some(MessageType::Normal as u32),
+                MESSAGE_TYPE if key.starts_with('-') || value == "UNSPECIFIED" => {
+                    message_type = Some(MessageType::Normal as u32)
+                }
                 MESSAGE_TYPE => message_type = Some(parse_type(value)?),
                 _ => require_default_attribute(key, value, &DEFAULT_ATTRIBUTES)?,
             }

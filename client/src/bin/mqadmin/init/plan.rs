@@ -27,6 +27,7 @@ pub(super) struct Plan {
     pub timers: String,
     pub ipv6: bool,
     pub secure: bool,
+    pub rocketmq_defaults: bool,
     groups: u8,
 }
 
@@ -85,6 +86,7 @@ impl Plan {
             timers: arguments.timers.clone(),
             ipv6: arguments.ipv6 || hosts.iter().any(Host::is_ipv6),
             secure: !arguments.insecure,
+            rocketmq_defaults: arguments.rocketmq_defaults,
             groups: arguments.groups,
             hosts,
         };

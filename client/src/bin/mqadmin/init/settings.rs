@@ -5,6 +5,8 @@ use super::plan::{BROKER_API_PORT, CLIENT_PORT, Host, NAME_API_PORT, Plan};
 const BROKER_RAFT_PORT: u16 = 10912;
 const NAME_RAFT_PORT: u16 = 9878;
 const KEEP_ORDER: &str = "# Identical on every member. The order assigns the member ids, so never change it.";
+const ROCKETMQ_DEFAULTS: &str =
+    "auto_create_topics = true\n\n[limits]\nreceive_batch_max = 32\n\n[remoting]\nvip_channel = true\n";
 
 pub(super) fn name_server(plan: &Plan, node: &str) -> String {
     let listeners = [("api", NAME_API_PORT), ("raft", NAME_RAFT_PORT), ("metrics", 9879)];
@@ -32,10 +34,9 @@ pub(super) fn broker(plan: &Plan, node: &str) -> String {
     };
     let members: String = plan.brokers().map(member).collect();
     let name_servers: Vec<_> = plan.name_servers().map(|(_, host)| host.address(NAME_API_PORT)).collect();
-    let mut tables = vec![
-        head(plan, node, "broker", &listeners),
-        format!("[name]\nmembers = [\"{}\"]\n", name_servers.join("\", \"")),
-    ];
+    let mut tables = vec![head(plan, node, "broker", &listeners)];
+    tables.extend(plan.rocketmq_defaults.then(|| ROCKETMQ_DEFAULTS.to_owned()));
+    tables.push(format!("[name]\nmembers = [\"{}\"]\n", name_servers.join("\", \"")));
     for (name, port) in plan.groups() {
         tables.push(format!("[[broker.group]]\nname = \"{name}\"\n{KEEP_ORDER}\nmembers = [\n{members}]\n"));
         tables.push(format!("[[remoting.port]]\ngroup = \"{name}\"\nlisten = \"{}\"\n", listen(plan, port)));
