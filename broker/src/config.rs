@@ -4,6 +4,7 @@ pub(crate) mod changes;
 mod console;
 mod consume;
 mod convert;
+pub(crate) mod delay_levels;
 pub mod offline;
 mod remoting;
 mod validate;
@@ -12,6 +13,7 @@ mod warnings;
 use std::path::PathBuf;
 
 pub use mq_auth::{AuthMode, AuthSection};
+use mq_protocol::message::record::PROPERTIES_LIMIT;
 pub use mq_raft::{GroupSection, MemberSection, TimerProfile, TimersSection};
 pub use mq_runtime::telemetry::LoggingSection;
 use serde::{Deserialize, Serialize};
@@ -51,6 +53,15 @@ pub struct Config {
     pub auto_create_topics: bool,
     /// Create unknown consumer groups on their first receive. Default true.
     pub auto_create_groups: bool,
+    /// Number of queues of a topic that is created on first use. A remoting producer may ask for fewer, and by default
+    /// asks for 4. Default 8; range 1 to 1,024.
+    pub default_topic_queues: u32,
+    /// Mask for the permission of every topic in this node's broker groups, like RocketMQ's `brokerPermission`: 6 for
+    /// read and write, 4 for read only, 2 for write only and 0 for neither. Default 6; range 0 to 7.
+    pub permission: u32,
+    /// Delays of the levels that remoting producers and retries use, separated by spaces, in the units `s`, `m`, `h` and
+    /// `d`. None may exceed `limits.delay_ms_max`. Default: RocketMQ's 18 levels, from 1 s to 2 h.
+    pub delay_levels: String,
     /// For a broker group without local data, wait to be added to the existing group with `mqadmin addMember`
     /// instead of bootstrapping it. Ignored for groups that this node already belongs to. Default false.
     pub join: bool,
@@ -91,6 +102,11 @@ impl Config {
     /// Returns the broker groups whose data this node stores, as opposed to those that it is a witness of.
     pub(crate) fn data_groups(&self) -> impl Iterator<Item = &GroupSection> {
         self.broker.group.iter().filter(|group| !group.has_witness(&self.node))
+    }
+
+    /// Returns whether a send may create its topic.
+    pub(crate) fn creates_topics(&self) -> bool {
+        self.auto_create_topics && self.permission & mq_protocol::plan::WRITE != 0
     }
 
     pub(crate) fn witnessed_groups(&self) -> Vec<GroupSection> {
@@ -228,14 +244,20 @@ impl Default for LogSection {
 pub struct Limits {
     /// Maximum size of a message body as sent, in bytes. Default 4 MiB; range 1 byte to 4 MiB.
     pub body_bytes_max: u32,
-    /// Maximum combined size of a message's user properties, tag and keys, in bytes. Default 16 KiB; range 1
-    /// to 32,000.
+    /// Maximum combined size of a message's user properties, tag and keys, in bytes. Together with the system
+    /// properties, they must also fit in 32,767 encoded bytes. Default 32,767; range 1 to 32,767.
     pub properties_bytes_max: u32,
-    /// Maximum number of user properties per message. Default 128; range 1 to 1,024.
+    /// Maximum number of user properties per message. Default 8,192, which is more than fit; range 1 to 8,192.
     pub properties_count_max: u32,
-    /// Maximum number of messages in a receive response. Remoting clients get at most 32, and official push consumers
-    /// are told to ask for at most 32. Default 256; range 1 to 1,024.
+    /// Maximum number of messages in a receive response. Official push consumers are told to ask for at most 32.
+    /// Default 256; range 1 to 1,024.
     pub receive_batch_max: u32,
+    /// Maximum number of messages in the response to a remoting pull, within `limits.receive_batch_max`. Default 32; range
+    /// 1 to 1,024.
+    pub pull_batch_max: u32,
+    /// Maximum stored bytes in the response to a remoting pull, unless its first message alone is larger. Default 256 KiB;
+    /// range 1 byte to 4 MiB.
+    pub pull_bytes_max: u32,
     /// Maximum long-polling time of a receive, in milliseconds. Default 20,000; range 100 to 60,000.
     pub poll_ms_max: u64,
     /// Minimum invisible duration of a receive without automatic renewal, in milliseconds. Default 10,000;
@@ -297,10 +319,12 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Messages per response for a client that does not choose, and the maximum for remoting clients, as in RocketMQ.
+    /// Messages per response for a client that does not choose, as in RocketMQ.
     pub(crate) const DEFAULT_RECEIVE_BATCH: u32 = 32;
     /// The highest value of `receive_batch_max`.
     pub(crate) const RECEIVE_BATCH_LIMIT: u32 = 1_024;
+    /// The highest value of `properties_count_max`. An encoded property with a value takes at least four bytes.
+    pub(crate) const PROPERTIES_COUNT_LIMIT: u32 = 8_192;
 
     /// Returns the batch size for clients that do not choose one.
     pub(crate) fn default_receive_batch(&self) -> u32 {
@@ -312,9 +336,11 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             body_bytes_max: 4 << 20,
-            properties_bytes_max: 16 << 10,
-            properties_count_max: 128,
+            properties_bytes_max: PROPERTIES_LIMIT as u32,
+            properties_count_max: Self::PROPERTIES_COUNT_LIMIT,
             receive_batch_max: 256,
+            pull_batch_max: Self::DEFAULT_RECEIVE_BATCH,
+            pull_bytes_max: 256 << 10,
             poll_ms_max: 20_000,
             invisible_ms_min: 10_000,
             invisible_ms_max: 12 * 3_600_000,
@@ -354,6 +380,9 @@ impl Default for Config {
             admin_listen: "0.0.0.0:8082".into(),
             auto_create_topics: false,
             auto_create_groups: true,
+            default_topic_queues: mq_protocol::placement::DEFAULT_QUEUES,
+            permission: 6,
+            delay_levels: delay_levels::DEFAULT.to_owned(),
             join: false,
             balance_leaders: true,
             name: NameSection::default(),

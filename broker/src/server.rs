@@ -360,13 +360,8 @@ impl Services {
         let seen_within = move |id: &str, within| clients.seen_within(id, within);
         let run = consume::maintenance::run(Arc::clone(group), seen_within, tasks.token());
         tasks.spawn("delivery maintenance", OnError::StopProcess, run);
-        let checks = transaction::TransactionChecker {
-            group: Arc::clone(group),
-            sender: self.service.clone(),
-            interval_ms: config.limits.transaction_check_interval_ms,
-            checks_max: config.limits.transaction_checks_max,
-            age_ms_max: config.limits.transaction_age_ms_max,
-        };
+        let checks =
+            transaction::TransactionChecker { group: Arc::clone(group), sender: self.service.clone() };
         tasks.spawn("transaction checks", OnError::StopProcess, checks.run(tasks.token()));
     }
 

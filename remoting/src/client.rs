@@ -109,8 +109,9 @@ impl Client {
             if let Some(len) =
                 len.transpose().map_err(io::Error::other)?.filter(|len| *len <= self.input.len())
             {
-                self.unclaimed
-                    .push_back(codec::decode(self.input.split_to(len).freeze()).map_err(io::Error::other)?);
+                self.unclaimed.push_back(
+                    codec::decode_from_server(self.input.split_to(len).freeze()).map_err(io::Error::other)?,
+                );
             } else {
                 self.input.reserve(64 << 10);
                 if timeout_at(deadline, self.stream.read_buf(&mut self.input)).await?? == 0 {

@@ -23,8 +23,10 @@ use crate::{Frame, Serialization};
 pub const PREFIX_LEN: usize = 4;
 /// Maximum length of a frame, including its prefix. RocketMQ's clients have the same limit.
 pub const FRAME_MAX: usize = 16 << 20;
-/// Maximum length of a header. It fits the largest message properties with every byte escaped, and the ids of a full batch.
+/// Maximum length of a header that a server accepts. It fits the largest message properties with every byte escaped.
 pub const HEADER_MAX: usize = 256 << 10;
+/// Maximum length of the header of a server's response. It fits the ids of the largest batch.
+const RESPONSE_HEADER_MAX: usize = 4 << 20;
 /// Maximum number of header fields.
 pub const FIELDS_MAX: usize = 128;
 
@@ -77,12 +79,21 @@ pub fn frame_len(prefix: [u8; PREFIX_LEN]) -> Result<usize, CodecError> {
 }
 
 /// Decodes exactly one frame. Its body shares `bytes`.
-pub fn decode(mut bytes: Bytes) -> Result<Frame, CodecError> {
+pub fn decode(bytes: Bytes) -> Result<Frame, CodecError> {
+    decode_within(bytes, HEADER_MAX)
+}
+
+/// Like [`decode`], for a frame that a server sent.
+pub(crate) fn decode_from_server(bytes: Bytes) -> Result<Frame, CodecError> {
+    decode_within(bytes, RESPONSE_HEADER_MAX)
+}
+
+fn decode_within(mut bytes: Bytes, header_max: usize) -> Result<Frame, CodecError> {
     if frame_len(bytes.try_get_u32()?.to_be_bytes())? != PREFIX_LEN + bytes.len() {
         return Err(CodecError::Truncated);
     }
     let serialization = bytes.try_get_u8()?;
-    let header_len = check("the header length", bytes.try_get_uint(3)? as usize, HEADER_MAX)?;
+    let header_len = check("the header length", bytes.try_get_uint(3)? as usize, header_max)?;
     let header = bytes.get(..header_len).ok_or(CodecError::Truncated)?;
     let frame = match serialization {
         0 => decode_json(header)?,
@@ -99,7 +110,11 @@ pub fn encode(frame: &Frame) -> Result<Bytes, CodecError> {
         Serialization::Json => (0, encode_json(frame, flag)?),
         Serialization::Binary => (1, encode_binary(frame, flag)?),
     };
-    check("the header length", header.len(), HEADER_MAX)?;
+    check(
+        "the header length",
+        header.len(),
+        if frame.is_response { RESPONSE_HEADER_MAX } else { HEADER_MAX },
+    )?;
     let len = check("the frame length", PREFIX_LEN + 4 + header.len() + frame.body.len(), FRAME_MAX)?;
     let mut out = Vec::with_capacity(len);
     out.put_u32((len - PREFIX_LEN) as u32);

@@ -45,6 +45,8 @@ pub struct MemberPort {
     /// Whether a send creates a missing topic.
     #[serde(default)]
     pub auto_create_topics: bool,
+    /// The most queues that such a topic gets. Earlier releases do not publish it.
+    pub auto_create_queues: Option<u32>,
 }
 
 /// A broker group as remoting clients see it.
@@ -60,6 +62,8 @@ pub struct BrokerGroup {
     pub read_only: bool,
     /// Whether a send creates a missing topic.
     pub auto_create_topics: bool,
+    /// The most queues that such a topic gets, if the group has said so.
+    pub auto_create_queues: Option<u32>,
 }
 
 /// The queues of a topic in one broker group.
@@ -243,7 +247,10 @@ fn computed(registry: &impl Registry, topic: &str) -> Result<Vec<Queues>, Reject
         groups.retain(|group| group.auto_create_topics);
     }
     prefer(&mut groups, |group| !group.addresses.is_empty());
-    let copy = |group| Queues { group, read: queues, write: queues, permission, ordered: false };
+    let copy = |group: BrokerGroup| {
+        let queues = group.auto_create_queues.filter(|_| topic == AUTO_CREATE_TOPIC).unwrap_or(queues);
+        Queues { group, read: queues, write: queues, permission, ordered: false }
+    };
     Ok(groups.into_iter().map(copy).collect())
 }
 

@@ -103,7 +103,10 @@ fn is_audited(cluster: &Cluster, node: &str, text: &str) -> bool {
 
 fn check_rejections(cluster: &Cluster) {
     cluster.admin("updateBrokerConfig -k fileReservedTime -v 1").exits(2, "-c CLUSTER");
-    cluster.admin("updateBrokerConfig -c local -k limits.poll_ms_max -v 1s").exits(2, "needs a restart");
+    cluster.admin("updateBrokerConfig -c local -k limits.clients_max -v 1").exits(2, "needs a restart");
+    cluster.admin("updateBrokerConfig -c local -k messageDelayLevel -v 41d").exits(2, "limits.delay_ms_max");
+    cluster.admin("updateBrokerConfig -c local -k transactionCheckMax -v 16").exits(0, "checks_max = 16 in");
+    cluster.admin("getBrokerConfig").exits(0, "transaction_checks_max = 16");
     cluster.admin("updateBrokerConfig -c local -k fileReservedTime -v 0").exits(2, "expected 1 to");
     cluster.admin("updateNamesrvConfig -k limits.lost_after_ms -v 5s").exits(2, "needs a restart");
 }
@@ -147,7 +150,7 @@ fn check_remoting(cluster: &Cluster) {
         let info: Value = call(&name_server, request::GET_BROKER_CLUSTER_INFO, "").json().ok()?;
         info["brokerAddrTable"]["broker-b"]["brokerAddrs"]["0"].as_str().map(str::to_owned)
     });
-    let rejected = call(&address, request::UPDATE_BROKER_CONFIG, "deleteWhen=05\nmaxMessageSize=1\n");
+    let rejected = call(&address, request::UPDATE_BROKER_CONFIG, "deleteWhen=05\nlistenPort=1\n");
     assert!(rejected.remark.contains("needs a restart"), "{rejected:?}");
     assert_eq!(
         call(&address, request::UPDATE_BROKER_CONFIG, "fileReservedTime=48\n").code,

@@ -34,15 +34,15 @@ pub(crate) async fn run_member(
     servers: Arc<NameServers>,
     groups: Arc<Groups>,
     (group, node): (String, String),
-    port: Option<MemberPort>,
+    port: impl Fn() -> Option<MemberPort>,
     leaving: CancellationToken,
     stop: CancellationToken,
 ) {
-    let value = port.and_then(|port| serde_json::to_vec(&port).ok()).map(Bytes::from);
-    let own = Entries::from([(member_key(&group, &node), value)]);
     let (mut stored, mut verified) = (Entries::new(), Instant::now());
-    let publish = async {
+    let publish = async move {
         loop {
+            let value = port().and_then(|port| serde_json::to_vec(&port).ok()).map(Bytes::from);
+            let own = Entries::from([(member_key(&group, &node), value)]);
             // A member that is still recovering already forwards.
             let wanted = groups
                 .named(&group)

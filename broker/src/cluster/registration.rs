@@ -1,6 +1,6 @@
 //! Registers a broker group and its topics with the name servers.
 //!
-//! The leader sends a full report after an election or on request, an incremental report when topics change,
+//! The leader sends a full report after an election, a change of permission or on request, an incremental report when topics change,
 //! and otherwise a heartbeat every second. The name servers ignore a report that a newer one has superseded.
 
 use std::sync::Arc;
@@ -36,6 +36,13 @@ struct Reported {
     /// from a backup. It is detected by being ahead of the applied index, and remembered because the list
     /// is still wrong once the log has grown past that index.
     diverged_index: Option<u64>,
+    /// The broker group's permission in the reports of this term, which masks that of each topic.
+    permission: Option<u32>,
+    /// The applied index at which that permission was first reported. No report has a lower index, because the name
+    /// servers ignore topics that are not newer than theirs.
+    floor: u64,
+    /// The highest index of any report, accepted or not.
+    sent: u64,
 }
 
 /// The outcome of one reporting round.
@@ -124,21 +131,40 @@ impl Reporter {
     /// Sends a heartbeat, an incremental report or a full report, whichever the name servers need.
     async fn round(&self, reported: &mut Reported, view: &StateView) -> Round {
         let status = self.group.raft.status();
-        let current_index = view.topics_index();
-        let base = |index: u64| self.base(&status, reported.term, view.applied().index.0.max(index));
-        let (index, outcome) = if reported.index == Some(current_index) {
+        let permission = self.group.permission();
+        if reported.permission != Some(permission) {
+            let applied = view.applied().index.0;
+            if reported.permission.is_some() && applied <= reported.sent {
+                // The frame with the change is still being applied.
+                return Round::Failed;
+            }
+            (reported.index, reported.permission, reported.floor) = (None, Some(permission), applied);
+        }
+        let current_index = view.topics_index().max(reported.floor);
+        let masked =
+            |topic: &Arc<Topic>| TopicInfo { permission: topic.permission & permission, ..topic_info(topic) };
+        let (index, increment, full) = if reported.index == Some(current_index) {
             // Nothing changed: a report without topics is a heartbeat.
-            (current_index, self.report(base(current_index)).await)
+            (current_index, None, None)
         } else if let Some(from) = reported.index
             && let Some(changed) = view.topics_changed_since(from).filter(fits_one_part)
         {
-            let index = changed.index;
-            let increment = increment(from, changed);
-            (index, self.report(ReportRequest { increment: Some(increment), ..base(index) }).await)
+            (changed.index, Some(increment(from, changed, masked)), None)
         } else {
             // This is the first report or a resync, or the changes are unknown or too many for an increment.
             let (index, topics) = view.topics_with_index();
-            (index, self.full(&|| base(index), index, &topics).await)
+            (index.max(reported.floor), None, Some(topics.iter().map(masked).collect::<Vec<_>>()))
+        };
+        // A later change of the permission must have a higher index than this report.
+        if self.group.permission() != permission {
+            return Round::Failed;
+        }
+        reported.sent = reported.sent.max(index);
+        let term = reported.term;
+        let base = || self.base(&status, term, view.applied().index.0.max(index));
+        let outcome = match full {
+            Some(topics) => self.full(&base, index, &topics).await,
+            None => self.report(ReportRequest { increment, ..base() }).await,
         };
         let Some(response) = outcome else { return Round::Failed };
         self.group.raft.fence(&response.owner_uuid).await;
@@ -188,9 +214,8 @@ impl Reporter {
         &self,
         base: &impl Fn() -> ReportRequest,
         to: u64,
-        topics: &[Arc<Topic>],
+        infos: &[TopicInfo],
     ) -> Option<ReportResponse> {
-        let infos: Vec<_> = topics.iter().map(|topic| topic_info(topic)).collect();
         let parts = u32::try_from(infos.len().div_ceil(TOPICS_PER_PART).max(1)).unwrap_or(u32::MAX);
         let mut response = None;
         for part in 0..parts {
@@ -222,10 +247,10 @@ fn fits_one_part(changed: &ChangedTopics) -> bool {
     changed.present.len() + changed.deleted.len() <= TOPICS_PER_PART
 }
 
-fn increment(from: u64, changed: ChangedTopics) -> IncrementReport {
+fn increment(from: u64, changed: ChangedTopics, info: impl Fn(&Arc<Topic>) -> TopicInfo) -> IncrementReport {
     let ChangedTopics { index: to, present, deleted } = changed;
     let removed = deleted.into_iter().map(|(namespace, name)| TopicName { namespace, name }).collect();
-    IncrementReport { from, to, changed: present.iter().map(|topic| topic_info(topic)).collect(), removed }
+    IncrementReport { from, to, changed: present.iter().map(info).collect(), removed }
 }
 
 /// Converts a topic for reports and listings, without the offset ranges of its queues.
@@ -262,7 +287,9 @@ mod tests {
             placement: Vec::new(),
         });
         let deleted = vec![("ns".to_owned(), "gone".to_owned())];
-        let report = increment(5, ChangedTopics { index: 9, present: vec![topic], deleted });
+        let report = increment(5, ChangedTopics { index: 9, present: vec![topic], deleted }, |topic| {
+            topic_info(topic)
+        });
         assert_eq!((report.from, report.to), (5, 9));
         assert_eq!(
             report.changed.iter().map(|topic| (topic.name.as_str(), topic.queues)).collect::<Vec<_>>(),

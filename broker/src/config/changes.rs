@@ -2,33 +2,62 @@
 
 use std::collections::BTreeMap;
 
+use jiff::tz::Offset;
 use mq_node::settings;
 use mq_protocol::cluster::Setting;
 use mq_runtime::config_file;
 use mq_runtime::telemetry::LogLevel;
 use serde::{Deserialize, Serialize};
 
-use super::{Config, RetentionSection, convert};
+use super::convert::Kind;
+use super::{Config, Limits, RetentionSection, convert};
 
-const CHANGEABLE: &str = "`logging.level` and `retention.*` (fileReservedTime, deleteWhen)";
+const CHANGEABLE: &str = "`logging.level`, `retention.*`, `permission`, `auto_create_*`, `default_topic_queues`, \
+                          `delay_levels` and the `limits.*` on messages, receives and transactions";
+const RETENTION: &str = "retention.";
+
+/// The limits that requests read. The others size a listener, a buffer or a table at startup.
+const CHANGEABLE_LIMITS: [&str; 14] = [
+    "body_bytes_max",
+    "properties_bytes_max",
+    "properties_count_max",
+    "receive_batch_max",
+    "pull_batch_max",
+    "pull_bytes_max",
+    "poll_ms_max",
+    "invisible_ms_min",
+    "invisible_ms_max",
+    "delay_ms_max",
+    "transaction_check_after_ms",
+    "transaction_check_interval_ms",
+    "transaction_checks_max",
+    "transaction_age_ms_max",
+];
 
 /// A validated request to change settings.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Changes {
     /// The inner `None` resets the level.
     pub level: Option<Option<LogLevel>>,
-    /// With RaftMQ's keys and TOML values.
-    pub retention: Vec<Setting>,
+    /// What a broker group stores, with RaftMQ's keys and TOML values.
+    pub stored: Vec<Setting>,
 }
 
-/// Gives the section the dotted keys that it has in [`Config`].
+/// The part of [`Config`] that a broker group can override, under the same dotted keys.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Root {
+    auto_create_topics: bool,
+    auto_create_groups: bool,
+    default_topic_queues: u32,
+    permission: u32,
+    delay_levels: String,
+    limits: Limits,
     retention: RetentionSection,
 }
 
 impl Changes {
+    /// Checks the keys and types, and the ranges of retention. Limits depend on each other: see [`Config::check_change`].
     pub(crate) fn parse(config: &Config, requested: &[Setting]) -> Result<Self, String> {
         settings::check_size(requested)?;
         let mut changes = Self::default();
@@ -36,14 +65,14 @@ impl Changes {
             let Setting { key, value } = translate(setting)?;
             if key == LogLevel::KEY {
                 changes.level = Some(settings::parse_level(setting)?);
-            } else if config_file::check_key::<Root>(&key).is_ok() {
+            } else if is_changeable(&key) {
                 let normalize = |value: String| {
-                    let section = config.retention.with_value(&key, &value)?;
-                    section.validate(config.log.segment_size).map_err(|error| error.to_string())?;
-                    Ok::<_, String>(section.value(&key))
+                    let changed = config.with_value(&key, &value)?;
+                    changed.retention.validate(config.log.segment_size).map_err(|error| error.to_string())?;
+                    Ok::<_, String>(changed.value(&key))
                 };
                 let value = value.map(normalize).transpose()?;
-                changes.retention.push(Setting { key, value });
+                changes.stored.push(Setting { key, value });
             } else if convert::is_rocketmq_key(&key) {
                 return Err(format!(
                     "`{key}` needs a restart, if RaftMQ has such a setting: see `mqbroker config convert`. Only \
@@ -57,42 +86,121 @@ impl Changes {
     }
 }
 
+fn is_changeable(key: &str) -> bool {
+    match key.split_once('.') {
+        Some(("limits", name)) => CHANGEABLE_LIMITS.contains(&name),
+        _ => config_file::check_key::<Root>(key).is_ok() && !["limits", "retention"].contains(&key),
+    }
+}
+
+pub(crate) fn is_retention(key: &str) -> bool {
+    key.starts_with(RETENTION)
+}
+
 /// Converts RocketMQ's keys and notations. `deleteWhen` is in UTC here, as `getBrokerConfig` reports it.
 fn translate(Setting { key, value }: &Setting) -> Result<Setting, String> {
-    type Convert = fn(&str) -> Result<String, String>;
-    let same = |value: &str| Ok(value.to_owned());
-    let (own_key, convert): (&str, Convert) = match key.trim().trim_start_matches("raftmq.") {
-        "fileReservedTime" => ("retention.file_reserved_s", |value| {
-            Ok(if value.parse::<i64>().is_ok() { format!("{value}h") } else { value.to_owned() })
-        }),
-        "deleteWhen" | "retention.delete_when" => ("retention.delete_when", |value| match value {
-            _ if value.starts_with('[') => Ok(value.to_owned()),
-            _ => convert::parse_hours(value).map(|hours| format!("{hours:?}")),
-        }),
-        "cleanResourceInterval" => ("retention.clean_interval_ms", same),
-        "cleanFileForciblyEnable" => ("retention.when_full", |value| {
-            Ok(if convert::parse_flag(value)? { "delete" } else { "refuse" }.to_owned())
-        }),
-        other => (other, same),
+    let name = key.trim().trim_start_matches("raftmq.");
+    let (own_key, kind) = match convert::setting_of(name) {
+        _ if name == "retention.delete_when" => (name, Some(Kind::LocalHours)),
+        Some((own_key, kind)) if is_changeable(own_key) => (own_key, Some(kind)),
+        _ => (name, None),
+    };
+    let convert = |text: &str| match kind {
+        // RaftMQ's notations are accepted too.
+        Some(Kind::Duration(_)) if text.parse::<i64>().is_err() => Ok(text.to_owned()),
+        Some(Kind::LocalHours) if text.starts_with('[') => Ok(text.to_owned()),
+        None | Some(Kind::Number) => Ok(text.to_owned()),
+        Some(kind) => kind.convert(text, Offset::UTC).map(|value| value.to_string()),
     };
     let value = value.as_deref().map(str::trim).map(convert).transpose();
     Ok(Setting { key: own_key.to_owned(), value: value.map_err(|problem| format!("`{key}`: {problem}"))? })
 }
 
-impl RetentionSection {
+impl Config {
+    fn root(&self) -> Root {
+        let Self {
+            auto_create_topics,
+            auto_create_groups,
+            default_topic_queues,
+            permission,
+            delay_levels,
+            limits,
+            retention,
+            ..
+        } = self.clone();
+        Root {
+            auto_create_topics,
+            auto_create_groups,
+            default_topic_queues,
+            permission,
+            delay_levels,
+            limits,
+            retention,
+        }
+    }
+
     fn with_value(&self, key: &str, value: &str) -> Result<Self, String> {
-        config_file::with_value(&Root { retention: self.clone() }, key, value).map(|root| root.retention)
+        let Root {
+            auto_create_topics,
+            auto_create_groups,
+            default_topic_queues,
+            permission,
+            delay_levels,
+            limits,
+            retention,
+        } = config_file::with_value(&self.root(), key, value)?;
+        Ok(Self {
+            auto_create_topics,
+            auto_create_groups,
+            default_topic_queues,
+            permission,
+            delay_levels,
+            limits,
+            retention,
+            ..self.clone()
+        })
     }
 
-    /// Returns these settings, overridden by those that a broker group stores.
-    pub(crate) fn with_stored(&self, stored: &BTreeMap<String, String>) -> Result<Self, String> {
-        stored.iter().try_fold(self.clone(), |section, (key, value)| section.with_value(key, value))
+    /// Returns these settings, overridden by those that a broker group stores and this release can read.
+    pub(crate) fn with_stored(&self, stored: &BTreeMap<String, String>) -> Self {
+        stored
+            .iter()
+            .fold(self.clone(), |config, (key, value)| config.with_value(key, value).unwrap_or(config))
     }
 
-    /// Returns the value of a dotted key as TOML, or an empty string if it has none.
+    /// Returns the retention in effect. Fails if a later release stored a setting for it that this one cannot read, since
+    /// ignoring that could delete messages early.
+    pub(crate) fn retention_with(
+        &self,
+        stored: &BTreeMap<String, String>,
+    ) -> Result<RetentionSection, String> {
+        let mut retention = stored.iter().filter(|(key, _)| is_retention(key));
+        Ok(retention.try_fold(self.clone(), |config, (key, value)| config.with_value(key, value))?.retention)
+    }
+
+    /// Checks the limits that result if a broker group that has `stored` commits `changes`.
+    pub(crate) fn check_change(
+        &self,
+        mut stored: BTreeMap<String, String>,
+        changes: &[Setting],
+    ) -> Result<(), String> {
+        if changes.iter().all(|change| is_retention(&change.key)) {
+            return Ok(());
+        }
+        for Setting { key, value } in changes {
+            match value {
+                Some(value) => stored.insert(key.clone(), value.clone()),
+                None => stored.remove(key),
+            };
+        }
+        self.with_stored(&stored).validate_limits().map_err(|error| error.to_string())
+    }
+
+    /// Returns the value of a changeable key as TOML, or an empty string if it has none.
     pub(crate) fn value(&self, key: &str) -> String {
-        let section = toml::Value::try_from(self).ok();
-        let value = section.as_ref().and_then(|section| section.get(key.strip_prefix("retention.")?));
+        let root = toml::Value::try_from(self.root()).ok();
+        let value =
+            root.as_ref().and_then(|root| key.split('.').try_fold(root, |table, name| table.get(name)));
         value.map(ToString::to_string).unwrap_or_default()
     }
 }
@@ -103,8 +211,39 @@ mod tests {
 
     fn parse(key: &str, value: &str) -> Result<String, String> {
         let setting = Setting { key: key.to_owned(), value: Some(value.to_owned()) };
-        let Changes { retention, .. } = Changes::parse(&Config::default(), &[setting])?;
-        Ok(format!("{}={}", retention[0].key, retention[0].value()))
+        let Changes { stored, .. } = Changes::parse(&Config::default(), &[setting])?;
+        Config::default().check_change(BTreeMap::new(), &stored)?;
+        Ok(format!("{}={}", stored[0].key, stored[0].value()))
+    }
+
+    #[test]
+    fn limits_and_switches_change_under_both_names() {
+        for (key, value, stored) in [
+            ("maxMessageSize", "65536", "limits.body_bytes_max=65536"),
+            ("limits.poll_ms_max", "1s", "limits.poll_ms_max=1000"),
+            ("timerMaxDelaySec", "60", "limits.delay_ms_max=60000"),
+            ("transactionCheckMax", "3", "limits.transaction_checks_max=3"),
+            ("autoCreateTopicEnable", "TRUE", "auto_create_topics=true"),
+            ("auto_create_groups", "false", "auto_create_groups=false"),
+            ("brokerPermission", "4", "permission=4"),
+            ("messageDelayLevel", "1s 1h 1d", "delay_levels=\"1s 1h 1d\""),
+            ("delay_levels", "5s", "delay_levels=\"5s\""),
+        ] {
+            assert_eq!(parse(key, value).as_deref(), Ok(stored));
+        }
+        for name in CHANGEABLE_LIMITS {
+            assert_ne!(Config::default().value(&format!("limits.{name}")), "", "{name} is not a setting");
+        }
+    }
+
+    #[test]
+    fn change_is_checked_together_with_the_stored_settings() {
+        let stored = BTreeMap::from([("limits.delay_ms_max".to_owned(), "60000".to_owned())]);
+        let levels = Setting { key: "delay_levels".to_owned(), value: Some("\"1s 1h\"".to_owned()) };
+        let reset = Setting { key: "limits.delay_ms_max".to_owned(), value: None };
+        let check = |changes: &[Setting]| Config::default().check_change(stored.clone(), changes);
+        assert!(check(std::slice::from_ref(&levels)).expect_err("too long").contains("(60000)"));
+        assert_eq!(check(&[levels, reset]), Ok(()));
     }
 
     #[test]
@@ -131,8 +270,13 @@ mod tests {
             ("retention.file_reserved_s", "1\nlog_bytes_max=1", "not a duration"),
             ("deleteWhen", "", "not an hour"),
             ("retention.file_reserved", "1", "did you mean `retention.file_reserved_s`?"),
-            ("limits.poll_ms_max", "1s", "needs a restart"),
-            ("maxMessageSize", "1", "needs a restart"),
+            ("limits.connections_max", "1", "needs a restart"),
+            ("listenPort", "1", "needs a restart"),
+            ("diskMaxUsedSpaceRatio", "80", "needs a restart"),
+            ("maxMessageSize", "8388608", "expected 1 to 4194304"),
+            ("brokerPermission", "8", "expected 0 to 7"),
+            ("messageDelayLevel", "1s 41d", "exceeds limits.delay_ms_max"),
+            ("limits.invisible_ms_max", "5s", "limits.invisible_ms_min"),
             ("logging.level", "trace", "not a log level"),
         ] {
             let error = parse(key, value).expect_err(key);

@@ -21,7 +21,7 @@ use mq_runtime::process::NotStarted;
 
 use self::draft::Draft;
 pub(super) use self::keys::is_rocketmq_key;
-pub(super) use self::values::{parse_flag, parse_hours};
+pub(super) use self::values::{Kind, setting_of};
 use crate::StartError;
 
 /// Prints the settings to stdout, and what needs attention to stderr.

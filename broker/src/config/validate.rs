@@ -2,6 +2,7 @@
 
 use std::net::ToSocketAddrs;
 
+use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_runtime::host_port;
 
 use super::{
@@ -54,7 +55,20 @@ impl Config {
         }
         self.node_tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
         self.validate_remoting()?;
-        self.limits.validate()
+        self.validate_limits()
+    }
+
+    /// Checks the limits and the other settings for clients that can change at run time.
+    pub(crate) fn validate_limits(&self) -> Result<(), ConfigError> {
+        in_range(
+            "default_topic_queues",
+            self.default_topic_queues.into(),
+            1,
+            crate::state::MAX_QUEUES.into(),
+        )?;
+        in_range("permission", self.permission.into(), 0, 7)?;
+        self.limits.validate()?;
+        self.validate_delay_levels()
     }
 
     pub(super) fn listen_addresses(&self) -> [(&'static str, &str); 5] {
@@ -162,8 +176,20 @@ fn validate_consume(consume: &ConsumeSection) -> Result<(), ConfigError> {
 impl Limits {
     fn validate(&self) -> Result<(), ConfigError> {
         in_range("limits.body_bytes_max", self.body_bytes_max.into(), 1, 4 << 20)?;
-        in_range("limits.properties_bytes_max", self.properties_bytes_max.into(), 1, 32_000)?;
-        in_range("limits.properties_count_max", self.properties_count_max.into(), 1, 1_024)?;
+        in_range(
+            "limits.properties_bytes_max",
+            self.properties_bytes_max.into(),
+            1,
+            PROPERTIES_LIMIT as u64,
+        )?;
+        in_range(
+            "limits.properties_count_max",
+            self.properties_count_max.into(),
+            1,
+            Self::PROPERTIES_COUNT_LIMIT.into(),
+        )?;
+        in_range("limits.pull_batch_max", self.pull_batch_max.into(), 1, Self::RECEIVE_BATCH_LIMIT.into())?;
+        in_range("limits.pull_bytes_max", self.pull_bytes_max.into(), 1, 4 << 20)?;
         in_range(
             "limits.receive_batch_max",
             self.receive_batch_max.into(),

@@ -17,11 +17,16 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use mq_protocol::shape::{self, Shape};
 use tonic::Status;
 
+use crate::service::validate::BATCH_MESSAGES_MAX;
+
 /// Maximum top-level fields. A request carries at most 1,024 messages or deliveries.
 const FIELDS_MAX: usize = 4_096;
 /// Maximum fields of all nested messages: 1,024 messages, each with 128 properties (entry, key and value) and
 /// 32 other fields. A decoded field takes up to about 100 bytes more than on the wire.
 const NESTED_FIELDS_MAX: usize = 1_024 * (3 * 128 + 32);
+/// The same for a forwarded request, which may be a remoting batch with 16 fields for each message.
+const FORWARDED_FIELDS_MAX: usize = 16 * BATCH_MESSAGES_MAX + FIELDS_MAX;
+const FORWARD_PATH: &str = "/raftmq.forward.v1.Forwarding/Forward";
 /// Maximum nesting depth that is scanned; the protocol's messages are shallower.
 const DEPTH_MAX: usize = 16;
 
@@ -33,7 +38,11 @@ pub(super) struct FieldLimitedBody {
 
 impl FieldLimitedBody {
     pub(super) fn new(path: &str, body: Incoming) -> Self {
-        Self { body, counter: Counter::new(shape::of_request(path)) }
+        let mut counter = Counter::new(shape::of_request(path));
+        if path == FORWARD_PATH {
+            counter.nested_fields_max = FORWARDED_FIELDS_MAX;
+        }
+        Self { body, counter }
     }
 }
 
@@ -53,7 +62,8 @@ impl Body for FieldLimitedBody {
         let within_limits = frame.data_ref().is_none_or(|data| self.counter.feed(data));
         if !within_limits {
             let message = format!(
-                "request exceeds the limit of {FIELDS_MAX} fields or {NESTED_FIELDS_MAX} nested fields"
+                "request exceeds the limit of {FIELDS_MAX} fields or {} nested fields",
+                self.counter.nested_fields_max
             );
             return Poll::Ready(Some(Err(Status::invalid_argument(message))));
         }
@@ -102,6 +112,7 @@ struct Counter {
     length: u32,
     fields: usize,
     nested_fields: usize,
+    nested_fields_max: usize,
     /// The partial varint; `shift` is the number of bits read.
     varint: u64,
     shift: u32,
@@ -117,6 +128,7 @@ impl Counter {
             length: 0,
             fields: 0,
             nested_fields: 0,
+            nested_fields_max: NESTED_FIELDS_MAX,
             varint: 0,
             shift: 0,
         }
@@ -215,7 +227,7 @@ impl Counter {
         };
         let shape = self.levels.last().and_then(|level| level.shape);
         self.nested = shape.and_then(|shape| shape.message(number >> 3));
-        self.fields <= FIELDS_MAX && self.nested_fields <= NESTED_FIELDS_MAX
+        self.fields <= FIELDS_MAX && self.nested_fields <= self.nested_fields_max
     }
 
     /// Starts a length-delimited value, and descends into it if it is a message.

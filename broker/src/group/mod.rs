@@ -15,6 +15,7 @@ pub mod produce;
 pub mod ready;
 pub mod retention;
 pub(crate) mod send_back;
+pub(crate) mod settings;
 pub mod transaction;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -34,11 +35,12 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Semaphore, watch};
 
+use crate::config::Config;
 use crate::group::consume::ConsumeService;
 use crate::group::disk::{DiskMonitor, QuorumCapacity};
 use crate::group::outage::Outage;
 use crate::model::{BrokerError, Resource};
-use crate::state::{DEFAULT_QUEUES, StateView, SubscriptionGroup, Topic};
+use crate::state::{StateView, SubscriptionGroup, Topic};
 
 /// Decides whether a request may use the topic of a message that it names by its offset.
 pub(crate) type TopicCheck<'a> = &'a (dyn Fn(&Topic) -> Result<(), crate::model::Error> + Sync);
@@ -68,6 +70,7 @@ pub struct BrokerGroup {
     /// One permit per byte of sends awaiting commit.
     in_flight: Semaphore,
     in_flight_max: u64,
+    settings: settings::SettingsCache,
     /// Shared by all groups of the process.
     pub(crate) disk: Arc<DiskMonitor>,
     pub(crate) quorum_capacity: Arc<QuorumCapacity>,
@@ -97,10 +100,11 @@ impl BrokerGroup {
     pub(crate) fn new(
         name: String,
         raft: RaftGroup,
-        in_flight_bytes_max: u64,
+        config: &Config,
         disk: Arc<DiskMonitor>,
         stopped: Arc<AtomicBool>,
     ) -> Self {
+        let in_flight_bytes_max = config.limits.in_flight_bytes_max;
         let permits = usize::try_from(in_flight_bytes_max).unwrap_or(Semaphore::MAX_PERMITS);
         Self {
             lifecycle: lifecycle::Lifecycle::new(&name),
@@ -108,6 +112,7 @@ impl BrokerGroup {
             raft,
             in_flight: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
             in_flight_max: in_flight_bytes_max,
+            settings: settings::SettingsCache::new(config),
             disk,
             quorum_capacity: Arc::default(),
             caught_up: AtomicBool::new(false),
@@ -146,17 +151,17 @@ impl BrokerGroup {
         Ok(())
     }
 
-    /// Fails while the group is below the feature level that `feature` needs.
+    /// Fails unless the group has the feature level that `feature` needs.
     pub(crate) fn require_level(&self, needed: u32, feature: &str) -> Result<(), BrokerError> {
         let (name, level) = (&self.name, self.raft.status().feature_level);
-        if level >= needed {
-            return Ok(());
+        if level < needed {
+            let detail = format!(
+                "{feature} needs feature level {needed}, and broker group {name:?} is at {level}; upgrade all nodes and \
+                 run `mqadmin feature-level raise`"
+            );
+            return Err(BrokerError::Unsupported { detail });
         }
-        let detail = format!(
-            "{feature} needs feature level {needed}, and broker group {name:?} is at {level}; upgrade all nodes \
-             and run `mqadmin feature-level raise`"
-        );
-        Err(BrokerError::Unsupported { detail })
+        Ok(())
     }
 
     /// Subscribes to leadership changes.
@@ -204,7 +209,7 @@ impl BrokerGroup {
 
     /// Returns the topic, creating it if it is missing and `lookup.create` is set.
     pub async fn require_topic(&self, lookup: Lookup<'_>) -> Result<Arc<Topic>, BrokerError> {
-        self.require_topic_with(lookup, DEFAULT_QUEUES).await
+        self.require_topic_with(lookup, self.settings().default_topic_queues).await
     }
 
     /// Like [`Self::require_topic`], with the number of queues for a new topic.

@@ -13,7 +13,8 @@ use mq_store::Term;
 
 use super::consume::read::{self, StoredMessage};
 use super::{BrokerGroup, Lookup, TopicCheck, encode_command};
-use crate::model::{BrokerError, Error, delay_of_level, resource};
+use crate::config::delay_levels;
+use crate::model::{BrokerError, Error, resource};
 use crate::state::Topic;
 
 /// The delay level of the first retry. Each further one uses the next level.
@@ -52,6 +53,7 @@ impl BrokerGroup {
         let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
         let retries = stored.failed_attempts(&record);
         let retries_max = request.retries_max.unwrap_or(group.max_attempts.saturating_sub(1));
+        let delay_of_level = |level| delay_levels::delay_ms(&self.settings().delay_levels, level);
         let delay_ms = match u64::try_from(request.delay_level) {
             _ if retries >= retries_max => None,
             Ok(0) => Some(delay_of_level(FIRST_RETRY_LEVEL + u64::from(retries))),

@@ -6,13 +6,6 @@ pub(crate) use mq_protocol::plan::is_derived;
 
 use super::{Delivery, Message, MessageType};
 
-/// Returns the delay in milliseconds of one of RocketMQ's levels, 1 to 18. A higher level means the last.
-pub(crate) fn delay_of_level(level: u64) -> u64 {
-    const SECONDS: [u64; 18] =
-        [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1_200, 1_800, 3_600, 7_200];
-    SECONDS[level.clamp(1, 18) as usize - 1] * 1_000
-}
-
 /// Returns the value of a property.
 pub(crate) fn property<'a>(message: &'a Message, key: &str) -> Option<&'a str> {
     properties::find(&message.properties, key)

@@ -81,8 +81,17 @@ impl Ports {
         let (servers, groups) = (|| Arc::clone(&cluster.name_servers), || Arc::clone(&cluster.groups));
         for group in config.data_groups() {
             let own = self.groups.iter().find(|own| own.port.broker_group == group.name);
-            let auto_create_topics = config.auto_create_topics;
-            let port = own.map(|own| MemberPort { address: own.port.address.clone(), auto_create_topics });
+            let address = own.map(|own| own.port.address.clone());
+            let (local, name, configured) = (groups(), group.name.clone(), Arc::new(config.clone()));
+            let port = move || {
+                let settings =
+                    local.named(&name).map_or_else(|| Arc::clone(&configured), |group| group.settings());
+                Some(MemberPort {
+                    address: address.clone()?,
+                    auto_create_topics: settings.creates_topics(),
+                    auto_create_queues: Some(settings.default_topic_queues),
+                })
+            };
             let member = (group.name.clone(), config.node.clone());
             let run =
                 published::run_member(servers(), groups(), member, port, leaving.clone(), tasks.token());

@@ -163,8 +163,7 @@ async fn start_group(context: &StartContext, section: &GroupSection) -> StartRes
     let raft_config = group_config(config, section);
     let own = raft_config.members.iter().find(|member| member.node == config.node).cloned();
     let raft = RaftGroup::start(raft_config, Arc::clone(transport), raft_deps, make_apply).await?;
-    let (name, in_flight_max) = (section.name.clone(), config.limits.in_flight_bytes_max);
-    let group = Arc::new(BrokerGroup::new(name, raft, in_flight_max, Arc::clone(disk), stopped));
+    let group = Arc::new(BrokerGroup::new(section.name.clone(), raft, config, Arc::clone(disk), stopped));
     let (disk, quorum) = (Arc::clone(disk), Arc::clone(&group.quorum_capacity));
     group.raft.set_capacity_check(Arc::new(GroupCapacity { disk, quorum }));
     if let Some(own) = own {

@@ -76,7 +76,7 @@ impl BrokerService {
             return Ok(local);
         }
         let search = self.cluster.search(group, "", false, Instant::now() + 3 * LOOKUP_TIMEOUT).await;
-        if search.found.is_none() && (!self.config.auto_create_groups || must_know(&search)) {
+        if search.found.is_none() && (!self.settings().auto_create_groups || must_know(&search)) {
             search.require_complete(group)?;
         }
         Ok(search.found.map(|info| Arc::new(attributes(info))))
@@ -114,7 +114,7 @@ impl BrokerService {
                 return Err(BrokerError::NotReadable { name: group.name.clone() }.into());
             }
             Some(_) => {}
-            None if self.config.auto_create_groups => {
+            None if broker.settings().auto_create_groups => {
                 // The defaults would make a group unordered that an unreachable broker group has as ordered.
                 if order_matters {
                     search.require_complete(group)?;

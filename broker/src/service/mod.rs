@@ -60,6 +60,7 @@ use crate::cluster::other_brokers::OtherBrokers;
 use crate::cluster::routes::{NameServers, Routes};
 use crate::config::Config;
 use crate::group::Groups;
+use crate::group::settings::SettingsCache;
 use crate::model::{RequestContext, Result};
 
 /// Maximum number of heartbeats that are being relayed to leaders.
@@ -67,7 +68,9 @@ const RELAYED_HEARTBEATS_MAX: usize = 2_048;
 
 /// Serves producers and consumers on any node. A follower forwards requests to the leader.
 pub struct BrokerService {
+    /// The settings at startup. See [`Self::settings`] for those that can change.
     pub(crate) config: Config,
+    settings: SettingsCache,
     pub(crate) guard: Arc<Guard>,
     /// Private, so that no front end can reach a broker group. The start-up code has its own reference.
     cluster: Arc<ClusterView>,
@@ -131,6 +134,7 @@ impl BrokerService {
     ) -> Self {
         Self {
             config: config.clone(),
+            settings: SettingsCache::new(config),
             guard: Guard::new(&config.cluster, &config.auth, config.node_tls.mode),
             cluster,
             clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
@@ -149,6 +153,16 @@ impl BrokerService {
             sources: pop::SourceTable::default(),
             subscribing: subscriptions::Subscribing::default(),
         }
+    }
+
+    /// Returns the settings in effect for a request that has no broker group yet.
+    pub(crate) fn settings(&self) -> Arc<Config> {
+        self.settings.of_node(&self.cluster.groups)
+    }
+
+    /// Returns the settings in effect for a broker group, as far as this node knows them.
+    pub(crate) fn settings_of(&self, broker_group: &str) -> Arc<Config> {
+        self.cluster.groups.named(broker_group).map_or_else(|| self.settings(), |group| group.settings())
     }
 
     /// Returns how long to wait for a commit.

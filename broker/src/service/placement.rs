@@ -86,7 +86,7 @@ impl ClusterView {
             Some(Route {
                 broker_group: group.name.clone(),
                 queues: known.queues,
-                permission: known.permission,
+                permission: known.permission & group.permission(),
                 topic_type: known.message_type,
                 write_queues: known.write_queues,
                 placement: known.placement.clone(),

@@ -196,6 +196,7 @@ impl BrokerService {
             let forwarded = PullRequest { poll_ms: poll.remaining_ms(), ..request.clone() };
             let result = self.cluster.on_leader(&poll.cx, &target, &forwarded, |broker, term| async move {
                 self.clients.touch(&cx.client.id);
+                broker.require_readable()?;
                 self.require_subscription(&poll.cx, broker, group, &queue.topic, term).await?;
                 let pull = Pull {
                     namespace: queue.topic.namespace.clone(),
@@ -229,6 +230,7 @@ impl BrokerService {
         let (PopRequest { group, topic, .. }, cx) = (request, &poll.cx);
         self.clients.touch(&cx.client.id);
         let known = self.subscribe_consumer(cx, broker, group, topic, term).await?;
+        broker.require_readable()?;
         let receive = poll.to_receive(request, self.invisible(request)?);
         let consumer = &broker.open()?.consumer;
         let _admission = consumer.admit(subscription(group, topic), Mode::Pop)?;
@@ -266,7 +268,7 @@ impl BrokerService {
             broker.require_topic(lookup(topic, false, term, deadline)).await?;
         }
         let topic =
-            broker.require_topic(lookup(topic, self.config.auto_create_topics, term, deadline)).await?;
+            broker.require_topic(lookup(topic, broker.settings().creates_topics(), term, deadline)).await?;
         self.require_consumer_group(broker, group, &topic, term, deadline).await?;
         Ok(topic)
     }
@@ -279,7 +281,7 @@ impl BrokerService {
         poll_ms: Option<i64>,
     ) -> Result<Poll> {
         let filter = Filter::parse(&filter.expression, filter.sql)?;
-        let (limits, now) = (&self.config.limits, Instant::now());
+        let (limits, now) = (&self.settings().limits, Instant::now());
         let batch =
             if batch == 0 { limits.default_receive_batch() } else { batch.min(limits.receive_batch_max) };
         let left =
@@ -295,7 +297,8 @@ impl BrokerService {
 
     /// Returns the invisible duration, or `None` if the broker renews it.
     fn invisible(&self, request: &PopRequest) -> Result<Option<Duration>, InvalidRequest> {
-        let (min, max) = (self.config.limits.invisible_ms_min, self.config.limits.invisible_ms_max);
+        let limits = &self.settings().limits;
+        let (min, max) = (limits.invisible_ms_min, limits.invisible_ms_max);
         match request.invisible_ms {
             _ if request.auto_renew => Ok(None),
             Some(ms) => validate::invisible_duration(ms, min, max).map(Some),

@@ -247,7 +247,7 @@ impl BrokerService {
     }
 
     fn poll_time_max(&self) -> Duration {
-        Duration::from_millis(self.config.limits.poll_ms_max)
+        Duration::from_millis(self.settings().limits.poll_ms_max)
     }
 
     async fn read_messages(
@@ -256,6 +256,8 @@ impl BrokerService {
         attempt: &Attempt<'_>,
         leads: bool,
     ) -> Result<Pulled> {
+        broker.require_readable()?;
+        let limits = &broker.settings().limits;
         let (pull, OpenState { view, consumer }) = (attempt.pull, attempt.open);
         let id = consumer.queue_id(pull.source.name())?;
         let unmoved = |status| Pulled { status, range: view.queue_range(id), ..Pulled::nothing(pull.offset) };
@@ -285,8 +287,8 @@ impl BrokerService {
             offset: pull.offset,
             filter: &filter,
             reader: view.group(&pull.source.group.namespace, &pull.source.group.name).map(|group| group.id),
-            batch: pull.batch.min(self.config.limits.default_receive_batch() as usize),
-            max_bytes: pull.max_bytes,
+            batch: pull.batch.min(limits.pull_batch_max.min(limits.receive_batch_max) as usize),
+            max_bytes: pull.max_bytes.min(limits.pull_bytes_max.into()),
             report_skipped: true,
             poll_until: pull.poll_until.min(Instant::now() + self.poll_time_max()),
             deadline: attempt.cx.respond_by(),

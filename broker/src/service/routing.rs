@@ -155,7 +155,7 @@ impl BrokerService {
                 (!copies.is_empty()).then(|| self.for_clients(copies))
             })
         };
-        let mut may_create = self.config.auto_create_topics;
+        let mut may_create = cluster.groups.serving().any(|group| group.settings().creates_topics());
         if may_create {
             // A topic that another broker group has must not be created here.
             if let Some(routes) = registered().await {
@@ -179,7 +179,7 @@ impl BrokerService {
         Err(if error.code == ErrorCode::TopicNotFound && !conclusive { NO_LEADER.into() } else { error })
     }
 
-    /// Asks the leaders of the local broker groups that are not down. The last one may create the topic.
+    /// Asks the leaders of the local broker groups that are not down. The last one that creates topics may create the topic.
     async fn ask_leaders(
         &self,
         cx: &RequestContext,
@@ -187,15 +187,16 @@ impl BrokerService {
         may_create: bool,
     ) -> Result<Vec<Route>> {
         let (ClusterView { groups, availability, .. }, topic) = (&*self.cluster, &request.topic);
-        let targets: Vec<_> = groups
+        let mut targets: Vec<_> = groups
             .serving()
             .filter(|group| cx.forwarding == Forwarding::Allowed || group.leads())
             .filter(|group| !availability.is_down(&group.name))
-            .map(|group| Target::Local(Arc::clone(group)))
+            .map(|group| (Target::Local(Arc::clone(group)), group.settings().creates_topics()))
             .collect();
+        targets.sort_by_key(|(_, creates)| *creates);
         let mut failure = targets.is_empty().then(|| NO_LEADER.into());
-        for (index, target) in targets.iter().enumerate() {
-            let create = may_create && index + 1 == targets.len() && failure.is_none();
+        for (index, (target, creates)) in targets.iter().enumerate() {
+            let create = may_create && *creates && index + 1 == targets.len() && failure.is_none();
             let result = self.cluster.on_leader(cx, target, request, |group, term| async move {
                 group.require_topic(lookup(topic, create, term, cx.respond_by())).await?;
                 Ok(self.known_routes(topic))

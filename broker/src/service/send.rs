@@ -15,7 +15,7 @@ use mq_protocol::message::properties::name;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::placement::rank;
 use mq_protocol::token::{RecallHandle, TransactionId};
-use mq_protocol::{headers, topic_type};
+use mq_protocol::{feature_level, headers, topic_type};
 use mq_store::{LogOffset, Term};
 
 use super::placement::{self, message_group};
@@ -28,8 +28,8 @@ use crate::model::{
     RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, property,
     resource,
 };
+use crate::state::WRITE;
 use crate::state::epochs::Epochs;
-use crate::state::{DEFAULT_QUEUES, WRITE};
 
 /// The result of a request and of each of its messages.
 type Sent = Result<Vec<Result<SendResult>>>;
@@ -43,7 +43,7 @@ impl BrokerService {
         mut request: SendRequest,
     ) -> Result<Vec<Result<SendResult>>> {
         serve::<SendRequest>(cx, async {
-            validate::send(&request, &self.config.limits)?;
+            validate::send(&request)?;
             if request.broker_group.is_some() {
                 return self.send_to(cx, &request).await;
             }
@@ -170,7 +170,7 @@ impl BrokerService {
         let target = self.cluster.topic_target(cx, topic, name).await?;
         // A leader of an earlier release would not check this.
         if let (Target::Local(group), true) = (&target, validate::is_remoting(request)) {
-            group.require_remoting()?;
+            require_support(group, request)?;
         }
         let store = |group, term| self.store(cx, request, group, term);
         let sent = self.cluster.on_leader(cx, &target, request, store).await;
@@ -195,6 +195,8 @@ impl BrokerService {
         term: Term,
     ) -> Sent {
         let (name, deadline) = (&request.topic, self.commit_by(cx));
+        let settings = group.settings();
+        validate::sizes(request, &settings.limits)?;
         let queues = match group.topic(&name.namespace, &name.name) {
             Some(_) => None,
             None => Box::pin(self.queues_to_create(request, group, deadline)).await?,
@@ -203,6 +205,10 @@ impl BrokerService {
             .require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0))
             .await?;
         self.cluster.check_message_groups(&group.name, &topic, request, term, deadline).await?;
+        // As in RocketMQ, a remoting producer may follow its route until the next refresh, unless the topic is ordered.
+        if !validate::is_remoting(request) || topic_type::takes_fifo(topic.message_type) {
+            group.require_writable()?;
+        }
         let epochs = group.open()?.view.epochs();
         let produce = Produce {
             topic,
@@ -214,11 +220,11 @@ impl BrokerService {
             received_ms: self.clock.wall_ms(),
             term,
             deadline,
-            delay_ms_max: self.config.limits.delay_ms_max,
-            check_after_ms: self.config.limits.transaction_check_after_ms,
+            delay_ms_max: settings.limits.delay_ms_max,
+            check_after_ms: settings.limits.transaction_check_after_ms,
         };
         if validate::is_remoting(request) {
-            group.require_remoting()?;
+            require_support(group, request)?;
         }
         let results = group.produce(&produce).await?;
         if let [Err(error)] = &results[..] {
@@ -240,7 +246,8 @@ impl BrokerService {
         group: &BrokerGroup,
         deadline: Instant,
     ) -> Result<Option<u32>> {
-        let (name, creates) = (&request.topic, self.config.auto_create_topics);
+        let (name, settings) = (&request.topic, group.settings());
+        let (creates, default_queues) = (settings.creates_topics(), settings.default_topic_queues);
         let remoting = request.messages.first().and_then(|first| first.remoting.as_ref());
         if remoting.is_some() {
             group.require_remoting()?;
@@ -261,14 +268,23 @@ impl BrokerService {
         let copies = self.cluster.copies(name);
         let queues = match remoting {
             // The producer spreads its first sends over all broker groups that create topics.
-            Some(send) => send.create_queues.map(|queues| queues.min(DEFAULT_QUEUES)).filter(|_| {
+            Some(send) => send.create_queues.map(|queues| queues.min(default_queues)).filter(|_| {
                 copies.iter().all(|copy| topic_type::accepted(copy.topic_type).eq([MessageType::Normal]))
             }),
             // If other broker groups have the topic, this copy was deleted or has yet to be created like theirs.
-            None => copies.is_empty().then_some(DEFAULT_QUEUES),
+            None => copies.is_empty().then_some(default_queues),
         };
         Ok(queues.filter(|_| creates))
     }
+}
+
+/// Fails unless all members of the broker group can handle a remoting send.
+fn require_support(group: &BrokerGroup, request: &SendRequest) -> Result<(), BrokerError> {
+    if request.messages.len() > validate::MESSAGES_MAX {
+        let feature = format!("a batch of more than {} messages", validate::MESSAGES_MAX);
+        group.require_level(feature_level::RUNTIME_LIMITS, &feature)?;
+    }
+    group.require_remoting()
 }
 
 fn writable(copy: &Route) -> bool {

@@ -83,8 +83,11 @@ impl BrokerService {
             }
             let ChangeInvisibleRequest { group, topic, receipt_handle, .. } = &request;
             validate::names(group, topic)?;
-            let duration =
-                validate::invisible_duration(request.invisible_ms, 0, self.config.limits.invisible_ms_max)?;
+            let duration = validate::invisible_duration(
+                request.invisible_ms,
+                0,
+                self.settings().limits.invisible_ms_max,
+            )?;
             let request_key = NonZeroU64::new(request.idempotency_key);
             let change = InvisibleChange { duration, request_key, keep_handle: request.keep_handle };
             let target = self.cluster.named_target(&broker_group(receipt_handle)?)?;

@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
+use mq_protocol::message::BODY_LIMIT;
+use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
+use prost::Message as _;
 
 use crate::config::Limits;
 use crate::group::consume::Filter;
 use crate::model::{BrokerError, ClientType, InvalidRequest, RequestContext, Resource, SendRequest};
 
-/// Maximum number of messages in one send. The official clients send one, the Rust client up to 256.
+/// Maximum number of messages in a remoting batch. A frame of the log has room for fewer, however small they are.
+pub(crate) const BATCH_MESSAGES_MAX: usize = 56 << 10;
+/// Maximum number of messages in one gRPC send. The official clients send one, the Rust client up to 256.
 pub(crate) const MESSAGES_MAX: usize = 1_024;
 
-type Result<T = ()> = std::result::Result<T, InvalidRequest>;
+type Result<T = (), E = InvalidRequest> = std::result::Result<T, E>;
 
 /// Rejects a request without a client id, or whose deadline has passed.
 pub(crate) fn context(cx: &RequestContext) -> Result {
@@ -20,24 +25,59 @@ pub(crate) fn context(cx: &RequestContext) -> Result {
     cx.check_deadline()
 }
 
-/// Checks the topic, the batch and the sizes. The other rules for properties depend on the protocol and are the front end's.
-pub(crate) fn send(request: &SendRequest, limits: &Limits) -> Result {
+/// Checks the topic, the batch and the sizes that no setting can raise. The other rules for properties depend on the
+/// protocol and are the front end's.
+pub(crate) fn send(request: &SendRequest) -> crate::model::Result<()> {
+    let count = request.messages.len();
     if is_remoting(request) {
         // Remoting consumers send copies of failed messages to their retry topic.
-        message_count(request.messages.len())?;
+        message_count(count, BATCH_MESSAGES_MAX)?;
         topic(&request.topic)?;
     } else {
-        batch(&request.topic, request.messages.len())?;
+        batch(&request.topic, count)?;
     }
-    let limit = limits.body_bytes_max as usize;
-    let too_long =
-        |field, value, limit| Err(Invalid::new(field, "", Problem::TooLong { value, limit }).into());
-    request.messages.iter().try_for_each(|message| match (message.body.len(), message.properties.len()) {
-        (0, _) => Err(Invalid::new(Field::Body, "", Problem::Blank).into()),
-        (bytes, _) if bytes > limit => too_long(Field::Body, bytes, limit),
-        (_, bytes) if bytes > PROPERTIES_LIMIT => too_long(Field::Properties, bytes, PROPERTIES_LIMIT),
+    for message in &request.messages {
+        if message.body.is_empty() && message.remoting.is_none() {
+            return Err(Invalid::new(Field::Body, "", Problem::Blank).into());
+        }
+        check_length(Field::Body, message.body.len(), BODY_LIMIT)?;
+        check_length(Field::Properties, message.properties.len(), PROPERTIES_LIMIT)?;
+    }
+    // The leader would reject it too, but it may be too large to be forwarded.
+    let limit = u64::from(mq_raft::MAX_FRAME);
+    match (count > MESSAGES_MAX).then(|| request.encoded_len() as u64) {
+        Some(value) if value > limit => Err(BrokerError::TooLarge { value, limit }.into()),
         _ => Ok(()),
-    })
+    }
+}
+
+/// Checks the configured limits. This is up to the leader, because other nodes may not know those of its broker group.
+pub(crate) fn sizes(request: &SendRequest, limits: &Limits) -> Result<(), Invalid> {
+    let (bytes_max, limit) = (limits.properties_bytes_max as usize, limits.properties_count_max as usize);
+    for message in &request.messages {
+        check_length(Field::Body, message.body.len(), limits.body_bytes_max as usize)?;
+        // Most properties are too short to need parsing.
+        if message.properties.len() <= bytes_max.min(limit) {
+            continue;
+        }
+        let Ok(properties) = Properties::parse(&message.properties) else { continue };
+        let value = properties.user().count();
+        if value > limit {
+            return Err(Invalid::new(Field::Properties, "", Problem::TooMany { value, limit }));
+        }
+        let user: usize = properties.user().map(|(key, value)| key.len() + value.len()).sum();
+        let keys: usize = properties.keys().iter().map(String::len).sum();
+        check_length(
+            Field::Properties,
+            user + keys + properties.get(name::TAGS).map_or(0, str::len),
+            bytes_max,
+        )?;
+    }
+    Ok(())
+}
+
+fn check_length(field: Field, value: usize, limit: usize) -> Result<(), Invalid> {
+    if value > limit { Err(Invalid::new(field, "", Problem::TooLong { value, limit })) } else { Ok(()) }
 }
 
 pub(crate) fn is_remoting(request: &SendRequest) -> bool {
@@ -46,17 +86,17 @@ pub(crate) fn is_remoting(request: &SendRequest) -> bool {
 
 /// Checks the topic and the number of messages of a send.
 pub(crate) fn batch(topic: &Resource, count: usize) -> Result {
-    message_count(count)?;
+    message_count(count, MESSAGES_MAX)?;
     writable_topic(topic)
 }
 
-fn message_count(count: usize) -> Result {
+fn message_count(count: usize, limit: usize) -> Result {
     if count == 0 {
         return Err(InvalidRequest::Batch("the request contains no message"));
     }
-    if count > MESSAGES_MAX {
+    if count > limit {
         return Err(InvalidRequest::BadRequest(format!(
-            "{count} messages in one request, the limit is {MESSAGES_MAX}"
+            "{count} messages in one request, the limit is {limit}"
         )));
     }
     Ok(())
@@ -118,12 +158,15 @@ pub(crate) fn filter(expression: &str, sql: bool) -> std::result::Result<(), Bro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{ClientInfo, Message, resource};
+    use crate::model::{ClientInfo, ErrorCode, Message, resource};
 
-    fn check(topic: &str, count: usize, body: &'static str) -> Result {
+    fn request(topic: &str, count: usize, body: &'static str) -> SendRequest {
         let messages = vec![Message { body: body.into(), ..Message::default() }; count];
-        let request = SendRequest { topic: resource("", topic), messages, ..SendRequest::default() };
-        send(&request, &Limits { body_bytes_max: 3, ..Limits::default() })
+        SendRequest { topic: resource("", topic), messages, ..SendRequest::default() }
+    }
+
+    fn check(topic: &str, count: usize, body: &'static str) -> Result<(), ErrorCode> {
+        send(&request(topic, count, body)).map_err(|error| error.code)
     }
 
     #[test]
@@ -131,23 +174,30 @@ mod tests {
         for name in
             ["../../x", "a b", "a.b", "", "TBW102", "rmq_sys_x", "%DLQ%g", "%RETRY%g", &"t".repeat(128)]
         {
-            let result = check(name, 1, "x");
-            assert!(
-                matches!(result, Err(InvalidRequest::Invalid(Invalid { field: Field::Topic, .. }))),
-                "{name:?}"
-            );
+            assert_eq!(check(name, 1, "x"), Err(ErrorCode::IllegalTopic), "{name:?}");
         }
     }
 
     #[test]
     fn batch_and_body_sizes_are_limited() {
-        assert!(matches!(check("t", 0, "x"), Err(InvalidRequest::Batch(_))));
+        assert!(matches!(batch(&resource("", "t"), 0), Err(InvalidRequest::Batch(_))));
         assert_eq!(check("t", MESSAGES_MAX, "abc"), Ok(()));
-        assert!(matches!(check("t", MESSAGES_MAX + 1, "x"), Err(InvalidRequest::BadRequest(_))));
-        assert!(matches!(
-            check("t", 1, "abcd"),
-            Err(InvalidRequest::Invalid(Invalid { field: Field::Body, .. }))
-        ));
+        assert_eq!(check("t", MESSAGES_MAX + 1, "x"), Err(ErrorCode::BadRequest));
+        let limits = Limits { body_bytes_max: 3, ..Limits::default() };
+        assert_eq!(sizes(&request("t", 1, "abc"), &limits), Ok(()));
+        assert!(matches!(sizes(&request("t", 1, "abcd"), &limits), Err(Invalid { field: Field::Body, .. })));
+    }
+
+    #[test]
+    fn configured_limits_count_user_properties_tag_and_keys() {
+        let mut request = request("t", 1, "x");
+        request.messages[0].properties =
+            "UNIQ_KEY\u{1}ID\u{2}TAGS\u{1}t\u{2}KEYS\u{1}k l\u{2}a\u{1}1\u{2}b\u{1}2".into();
+        let fits = |properties_bytes_max, properties_count_max| {
+            sizes(&request, &Limits { properties_bytes_max, properties_count_max, ..Limits::default() })
+                .is_ok()
+        };
+        assert_eq!([fits(7, 2), fits(6, 2), fits(7, 1)], [true, false, false]);
     }
 
     #[test]

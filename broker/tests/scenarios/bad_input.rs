@@ -28,10 +28,10 @@ pub const SENDS: &[(&str, i32, Change)] = &[
     ("dead letter topic", 40_002, |m| m.topic = resource("%DLQ%g")),
     ("empty body", 41_302, |m| m.body = "".into()),
     ("body of 4 MiB + 1", 41_301, |m| m.body = vec![1; (4 << 20) + 1].into()),
-    ("129 properties", 43_101, |m| {
-        m.user_properties = (0..129).map(|n| (format!("k{n}"), "v".into())).collect()
+    ("8,193 properties", 43_101, |m| {
+        m.user_properties = (0..8_193).map(|n| (format!("k{n}"), "v".into())).collect()
     }),
-    ("17 KiB of properties", 43_101, |m| m.user_properties = [("k".into(), "v".repeat(17 << 10))].into()),
+    ("32 KiB of properties", 43_101, |m| m.user_properties = [("k".into(), "v".repeat(32 << 10))].into()),
     ("reserved property", 40_007, |m| m.user_properties = [("KEYS".into(), "v".into())].into()),
     ("control character", 40_007, |m| m.user_properties = [("k".into(), "a\nb".into())].into()),
     ("separator", 40_007, |m| m.user_properties = [("k".into(), "a\u{1}b".into())].into()),

@@ -6,12 +6,20 @@ use mq_node::properties::Property;
 
 use super::keys::{self, Explanation};
 
-/// Values with which a key that needs attention describes what RaftMQ does anyway.
-const HARMLESS: [(&str, &str); 4] = [
-    ("brokerPermission", "6"),
-    ("defaultTopicQueueNums", "8"),
+/// Values with which a key that needs attention describes what RaftMQ does anyway. For other keys, that is `false`.
+const HARMLESS: [(&str, &str); 12] = [
+    ("brokerTopicEnable", "true"),
+    ("channelExpiredTimeout", "120000"),
+    ("clusterTopicEnable", "true"),
     ("defaultMessageRequestMode", "PULL"),
-    ("messageDelayLevel", "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h"),
+    ("defaultPopShareQueueNum", "-1"),
+    ("defaultQueryMaxNum", "32"),
+    ("longPollingEnable", "true"),
+    ("maxMsgsNumBatch", "64"),
+    ("notifyConsumerIdsChangedEnable", "true"),
+    ("regionId", "DefaultRegion"),
+    ("startAcceptSendRequestTimeStamp", "0"),
+    ("traceOn", "true"),
 ];
 
 #[derive(Debug, Default)]
@@ -70,9 +78,9 @@ impl Draft {
         let mut rest: Vec<_> = std::mem::take(&mut self.unread).into_values().collect();
         rest.sort_by_key(|property| property.line);
         for Property { line, key, value } in rest {
-            let is_harmless = value.is_empty()
-                || value.eq_ignore_ascii_case("false")
-                || HARMLESS.contains(&(key.as_str(), value.as_str()));
+            let harmless =
+                HARMLESS.iter().find(|(known, _)| *known == key).map_or("false", |(_, value)| value);
+            let is_harmless = value.is_empty() || value.eq_ignore_ascii_case(harmless);
             match keys::explain(&key) {
                 Some(explanation) if explanation.needs_attention && !is_harmless => {
                     self.warnings.push(format!("line {line}: {key} is dropped. {}", explanation.text));

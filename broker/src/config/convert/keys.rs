@@ -1,4 +1,4 @@
-//! The keys of RocketMQ 4.9 to 5.5, grouped by what becomes of them.
+//! The keys of RocketMQ 4.0 to 5.5, grouped by what becomes of them.
 //!
 //! `keys.txt` has the fields of `BrokerConfig`, `MessageStoreConfig`, `NettyServerConfig`, `NettyClientConfig` and
 //! `AuthConfig`, and those of the controller, the container, tiered storage and the name server. Each paragraph is a

@@ -1,5 +1,7 @@
 //! Converts the keys that say who a broker is, where it listens and who its replicas are.
 
+use std::net::Ipv4Addr;
+
 use mq_runtime::host_port;
 use toml::Value;
 
@@ -122,10 +124,13 @@ fn master_or_slave(draft: &mut Draft, own: &Own) -> u16 {
     let raft_port = port(draft, "haListenPort").unwrap_or(own.api_port.saturating_add(1));
     draft.set("raft_listen", format!("{}:{raft_port}", own.bind), "haListenPort, or listenPort + 1");
     let public = host(draft, "brokerIP1").unwrap_or_else(|| {
-        draft
-            .tasks
-            .push("replace <host> with this machine's name or address; the file has no brokerIP1".to_owned());
-        "<host>".to_owned()
+        let is_any = matches!(&*own.bind, ANY_HOST | "[::]");
+        let address = if is_any { machine_address().to_string() } else { own.bind.clone() };
+        draft.warnings.push(format!(
+            "the file has no brokerIP1, so `members` has {address}. Replace it if the broker is to run on another \
+             machine, or if clients reach it at another address"
+        ));
+        address
     });
     let private = host(draft, "brokerIP2").unwrap_or_else(|| public.clone());
     let (api, client) = (format!("{public}:{}", own.api_port), format!("{public}:{CLIENT_PORT}"));
@@ -150,6 +155,20 @@ fn master_or_slave(draft: &mut Draft, own: &Own) -> u16 {
         "brokerIP1, and brokerIP2 for Raft. There is no brokerRole: Raft elects the leader.",
     );
     raft_port
+}
+
+/// Returns an address of this machine, which RocketMQ also advertises by default.
+fn machine_address() -> Ipv4Addr {
+    choose_address(&std::fs::read_to_string("/proc/net/fib_trie").unwrap_or_default())
+}
+
+/// Chooses among the local addresses in the kernel's routing tables. One that ends in 1 is usually a container bridge.
+pub(super) fn choose_address(tables: &str) -> Ipv4Addr {
+    let pairs = tables.lines().zip(tables.lines().skip(1));
+    let local = pairs.filter(|(_, route)| route.trim() == "/32 host LOCAL");
+    let addresses = local.filter_map(|(line, _)| line.rsplit(' ').next()?.parse::<Ipv4Addr>().ok());
+    let usable = addresses.filter(|address| !address.is_loopback() && !address.is_link_local());
+    usable.min_by_key(|address| address.octets()[3] == 1).unwrap_or(Ipv4Addr::LOCALHOST)
 }
 
 /// Returns the Raft port, if the file has it.

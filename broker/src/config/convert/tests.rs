@@ -35,6 +35,61 @@ fn values_keep_their_meaning() {
 }
 
 #[test]
+fn what_applications_observe_carries_over() {
+    let draft = draft(&format!(
+        "{MASTER}messageDelayLevel=1s 1h 90d\ntimerMaxDelaySec=60\nbrokerPermission=4\ndefaultTopicQueueNums=16\n\
+         maxTransferCountOnMessageInMemory=2000\nmaxTransferBytesOnMessageInMemory=1048576"
+    ));
+    let Config { delay_levels, permission, default_topic_queues, limits, .. } = load(&draft).expect("valid");
+    assert_eq!(draft.tasks, [""; 0]);
+    assert_eq!((&*delay_levels, permission, default_topic_queues), ("1s 1h 90d", 4, 16));
+    assert_eq!(limits.delay_ms_max, 90 * 86_400_000);
+    assert_eq!(
+        (limits.pull_batch_max, limits.receive_batch_max, limits.pull_bytes_max),
+        (1_024, 1_024, 1 << 20)
+    );
+}
+
+#[test]
+fn dropped_key_is_a_warning_if_its_value_is_observable() {
+    let is_dropped = |line: &str| {
+        draft(&format!("{MASTER}{line}")).warnings.iter().any(|text| text.contains("is dropped"))
+    };
+    assert!(
+        ["traceOn=false", "maxMsgsNumBatch=500", "rejectTransactionMessage=true"].into_iter().all(is_dropped)
+    );
+    assert!(
+        !["traceOn=true", "maxMsgsNumBatch=64", "rejectTransactionMessage=false"].into_iter().any(is_dropped)
+    );
+}
+
+#[test]
+fn file_of_an_early_release_without_an_address_works_as_it_is() {
+    let draft = draft(
+        "brokerName=broker-a\nmapedFileSizeCommitLog=536870912\nmapedFileSizeConsumeQueue=300000\nstorePathIndex=/s/i\n\
+         storePathConsumeQueue=/s/q\nstoreCheckpoint=/s/c\nabortFile=/s/a\ncheckTransactionMessageEnable=false",
+    );
+    let config = load(&draft).expect("valid");
+    assert_eq!(draft.tasks, [""; 0]);
+    assert!(!draft.to_toml().contains("unknown key"), "{:?}", draft.warnings);
+    assert_eq!(config.log.segment_size, 512 << 20);
+    let address: std::net::SocketAddr = config.broker.group[0].members[0].api.parse().expect("an address");
+    assert!(!address.ip().is_unspecified());
+}
+
+#[test]
+fn default_address_is_not_loopback_or_a_bridge() {
+    let choose = |addresses: &[&str]| {
+        let local: String =
+            addresses.iter().map(|address| format!("  |-- {address}\n    /32 host LOCAL\n")).collect();
+        members::choose_address(&format!("Main:\n  |-- 10.0.0.255\n    /32 link BROADCAST\n{local}"))
+            .to_string()
+    };
+    assert_eq!(choose(&["127.0.0.1", "169.254.0.2", "172.17.0.1", "192.168.0.7"]), "192.168.0.7");
+    assert_eq!([choose(&["10.0.0.1"]), choose(&[])], ["10.0.0.1", "127.0.0.1"]);
+}
+
+#[test]
 fn dledger_peers_become_members() {
     let peers =
         "enableDLegerCommitLog=true\ndLegerSelfId=n1\ndLegerPeers=n0-mq-0:40911;n1-mq-1:40911;n2-mq-2:40911";
@@ -75,9 +130,13 @@ fn access_control_stays_on() {
 
 #[test]
 fn incomplete_result_has_a_task_and_does_not_load() {
-    for line in
-        ["brokerRole=SLAVE", "brokerIP1=", "brokerName=a b", "maxMessageSize=8388608", "deleteWhen=25"]
-    {
+    for line in [
+        "brokerRole=SLAVE",
+        "messageDelayLevel=1s 5",
+        "brokerName=a b",
+        "maxMessageSize=8388608",
+        "deleteWhen=25",
+    ] {
         let draft = draft(&format!("{MASTER}{line}"));
         assert!(draft.tasks.len() == 1 && load(&draft).is_err(), "{line}: {:?}", draft.tasks);
     }

@@ -5,14 +5,17 @@ use mq_runtime::config_file;
 use toml::Value;
 
 use super::draft::{Draft, shown};
-use crate::config::{Config, GroupSection, MemberSection};
+use crate::config::{Config, GroupSection, Limits, MemberSection, delay_levels};
 
 const TLS_DIRECTORY: &str = "/etc/raftmq/tls";
 
 #[derive(Clone, Copy)]
-enum Kind {
+pub(in crate::config) enum Kind {
     Flag,
     Number,
+    Text,
+    /// A number that is lowered to this, because clients handle smaller responses anyway.
+    Capped(i64),
     /// A number in this unit.
     Duration(&'static str),
     /// A percentage that RocketMQ clamps to this range.
@@ -22,7 +25,7 @@ enum Kind {
 }
 
 /// RocketMQ's key, its default if that differs from RaftMQ's, the setting and the conversion.
-const SETTINGS: [(&str, Option<&str>, &str, Kind); 15] = [
+const SETTINGS: [(&str, Option<&str>, &str, Kind); 20] = [
     ("autoCreateTopicEnable", Some("true"), "auto_create_topics", Kind::Flag),
     ("autoCreateSubscriptionGroup", None, "auto_create_groups", Kind::Flag),
     ("fileReservedTime", None, "retention.file_reserved_s", Kind::Duration("h")),
@@ -39,14 +42,29 @@ const SETTINGS: [(&str, Option<&str>, &str, Kind); 15] = [
     ("transactionCheckInterval", None, "limits.transaction_check_interval_ms", Kind::Number),
     ("transactionCheckMax", None, "limits.transaction_checks_max", Kind::Number),
     ("timerMaxDelaySec", None, "limits.delay_ms_max", Kind::Duration("s")),
+    ("messageDelayLevel", None, "delay_levels", Kind::Text),
+    ("brokerPermission", None, "permission", Kind::Number),
+    ("defaultTopicQueueNums", None, "default_topic_queues", Kind::Number),
+    ("maxTransferCountOnMessageInMemory", None, "limits.pull_batch_max", Kind::Capped(1_024)),
+    ("maxTransferBytesOnMessageInMemory", None, "limits.pull_bytes_max", Kind::Capped(4 << 20)),
 ];
+
+/// Returns the setting for one of RocketMQ's keys, and its conversion.
+pub(in crate::config) fn setting_of(source: &str) -> Option<(&'static str, Kind)> {
+    SETTINGS.into_iter().find(|setting| setting.0 == source).map(|(_, _, key, kind)| (key, kind))
+}
 
 pub(super) fn convert(draft: &mut Draft, offset: Option<Offset>) {
     if draft.peek("cleanFileForciblyEnable").is_none() {
         let comment = "On a full disk, RocketMQ by default deletes unconsumed messages (\"delete\"). This rejects sends.";
         draft.set("retention.when_full", "refuse", comment);
     }
-    for (source, default, key, kind) in SETTINGS {
+    make_room(draft);
+    for (mut source, default, key, kind) in SETTINGS {
+        // The spelling of early 4.x releases.
+        if source == "mappedFileSizeCommitLog" && draft.peek(source).is_none() {
+            source = "mapedFileSizeCommitLog";
+        }
         let given = draft.take(source);
         let Some(text) = given.as_deref().or(default) else { continue };
         let mut comment =
@@ -70,12 +88,38 @@ pub(super) fn convert(draft: &mut Draft, offset: Option<Offset>) {
     access_control(draft);
 }
 
+/// Raises the limits that would otherwise hold back a setting of the file. RocketMQ has no such dependencies.
+fn make_room(draft: &mut Draft) {
+    let defaults = Limits::default();
+    let number = |draft: &Draft, key: &str| draft.peek(key).and_then(|text| text.parse::<u64>().ok());
+    let limit_ms =
+        number(draft, "timerMaxDelaySec").map_or(defaults.delay_ms_max, |s| s.saturating_mul(1_000));
+    let table = draft.peek("messageDelayLevel").unwrap_or(delay_levels::DEFAULT);
+    if let Some(longest_ms) = delay_levels::longest_ms(table).ok().filter(|ms| *ms > limit_ms) {
+        draft.take("timerMaxDelaySec");
+        let (key, value) = ("limits.delay_ms_max", Value::from(format!("{}s", longest_ms / 1_000)));
+        draft.tasks.extend(validate(key, &value).err().map(|problem| format!("correct {key}: {problem}")));
+        draft.set(
+            key,
+            value,
+            "The longest delay level. Unlike timerMaxDelaySec, this limit also applies to levels.",
+        );
+    }
+    let count = number(draft, "maxTransferCountOnMessageInMemory").unwrap_or(0);
+    if count > defaults.receive_batch_max.into() {
+        let count = count.min(Limits::RECEIVE_BATCH_LIMIT.into()).cast_signed();
+        draft.set("limits.receive_batch_max", count, "At least limits.pull_batch_max");
+    }
+}
+
 impl Kind {
-    fn convert(self, text: &str, offset: Offset) -> Result<Value, String> {
+    pub(in crate::config) fn convert(self, text: &str, offset: Offset) -> Result<Value, String> {
         let number = || text.parse::<i64>().map_err(|_| format!("`{}` is not a whole number", shown(text)));
         Ok(match self {
             Self::Flag => parse_flag(text)?.into(),
             Self::Number => number()?.into(),
+            Self::Text => text.into(),
+            Self::Capped(max) => number()?.min(max).into(),
             Self::Duration(unit) => format!("{}{unit}", number()?).into(),
             Self::Percent(min, max) => number()?.clamp(min, max).into(),
             Self::WhenFull => if parse_flag(text)? { "delete" } else { "refuse" }.into(),
@@ -90,6 +134,9 @@ impl Kind {
 
 /// Checks one value, in settings that are otherwise valid.
 fn validate(key: &str, value: &Value) -> Result<(), String> {
+    if let ("delay_levels", Some(table)) = (key, value.as_str()) {
+        return delay_levels::longest_ms(table).map(drop);
+    }
     let (name, address) = (|| "x".to_owned(), || "x:1".to_owned());
     let mut config = Config { cluster: name(), node: name(), data: name().into(), ..Config::default() };
     let member = MemberSection { node: name(), raft: address(), api: address(), client: address() };
@@ -124,12 +171,12 @@ fn access_control(draft: &mut Draft) {
     );
 }
 
-pub(in crate::config) fn parse_flag(text: &str) -> Result<bool, String> {
+pub(super) fn parse_flag(text: &str) -> Result<bool, String> {
     text.to_lowercase().parse().map_err(|_| format!("`{}` is not true or false", shown(text)))
 }
 
 /// Parses hours of the day that are separated by `;`, as in `deleteWhen`, or by `,`.
-pub(in crate::config) fn parse_hours(text: &str) -> Result<Vec<u8>, String> {
+fn parse_hours(text: &str) -> Result<Vec<u8>, String> {
     let parse = |hour: &str| {
         let number = hour.trim().parse().ok().filter(|hour| *hour < 24);
         number.ok_or_else(|| format!("`{}` is not an hour from 0 to 23", shown(hour)))

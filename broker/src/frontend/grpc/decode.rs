@@ -3,7 +3,7 @@
 use mq_protocol::convert::{self, MessageLimits, check_message, timestamp_ms};
 use mq_protocol::headers::{self, HeaderError, ProducerSequence};
 use mq_protocol::message::digest::{body_crc, md5_upper_hex, sha1_upper_hex};
-use mq_protocol::message::record::{FLAG_COMPRESSED, FLAG_TRANSACTION_PREPARED};
+use mq_protocol::message::record::{FLAG_COMPRESSED, FLAG_TRANSACTION_PREPARED, PROPERTIES_LIMIT};
 use mq_protocol::v2;
 use tonic::metadata::MetadataMap;
 
@@ -27,7 +27,6 @@ fn known<E: TryFrom<i32>>(field: &str, value: i32) -> Result<E> {
 pub(in crate::frontend) fn send(
     messages: Vec<v2::Message>,
     metadata: &MetadataMap,
-    limits: &Limits,
 ) -> Result<model::SendRequest> {
     let topic = messages.first().and_then(|first| first.topic.clone());
     if messages.iter().any(|message| message.topic != topic) {
@@ -40,10 +39,11 @@ pub(in crate::frontend) fn send(
         .map(str::parse::<ProducerSequence>)
         .transpose()
         .map_err(bad_request)?;
+    // The leader checks the configured limits.
     let limits = MessageLimits {
-        body_bytes: limits.body_bytes_max as usize,
-        properties_bytes: limits.properties_bytes_max as usize,
-        properties: limits.properties_count_max as usize,
+        properties_bytes: PROPERTIES_LIMIT,
+        properties: Limits::PROPERTIES_COUNT_LIMIT as usize,
+        ..MessageLimits::default()
     };
     let messages = messages.into_iter().map(|sent| message(sent, &limits, sequence.is_some()));
     Ok(model::SendRequest {

@@ -156,7 +156,7 @@ impl MessagingService for GrpcFrontend {
             .iter()
             .map(|message| Some(message.system_properties.as_ref()?.message_id.clone()))
             .collect();
-        let request = decode::send(messages, &headers, &self.service.config.limits);
+        let request = decode::send(messages, &headers);
         let results = call.run(async { self.service.send(&call.cx, request?).await }).await;
         let (status, statuses) = call.batch_status(&results);
         let entries =

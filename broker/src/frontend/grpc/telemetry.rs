@@ -231,7 +231,7 @@ impl Session {
 
     /// Fills in every field that an official client reads. Returns `None` if the consumer group cannot be looked up.
     async fn complete(&self, mut settings: v2::Settings) -> Option<v2::Settings> {
-        let limits = &self.service.config.limits;
+        let limits = self.service.settings().limits.clone();
         settings.request_timeout.get_or_insert(seconds(3));
         let endpoints = settings.access_point.clone().filter(|point| !point.addresses.is_empty());
         settings.metric = Some(v2::Metric {

@@ -99,12 +99,14 @@ impl<'a> LocalRegistry<'a> {
     }
 
     fn describe(self, LocalGroup { name, down }: LocalGroup<'_>) -> routes::BrokerGroup {
+        let settings = self.service().settings_of(name);
         routes::BrokerGroup {
             name: name.to_owned(),
             addresses: self.0.port(name).map(|port| (0, port.address.clone())).into_iter().collect(),
             down,
             read_only: false,
-            auto_create_topics: self.service().config.auto_create_topics,
+            auto_create_topics: settings.creates_topics(),
+            auto_create_queues: Some(settings.default_topic_queues),
         }
     }
 }

@@ -17,9 +17,7 @@ const FLAG_SUBSCRIPTION: u32 = 4;
 const FLAG_CLASS_FILTER: u32 = 8;
 const FLAG_LITE: u32 = 16;
 
-/// Maximum stored bytes in a response, unless its first message alone is larger. RocketMQ has the same limit.
-const STORED_BYTES_MAX: u64 = 256 << 10;
-/// The same limit after inflation.
+/// Maximum bytes in a response after inflation, unless its first message alone is larger.
 const INFLATED_BYTES_MAX: usize = 4 << 20;
 /// Clients repeat an empty pull at once, so one that finds no leader takes at least this long.
 const NO_LEADER_DELAY: Duration = Duration::from_secs(1);
@@ -78,9 +76,7 @@ fn decode(call: &Call) -> Result<RemotingPull> {
         source: group_queue(request)?,
         offset: request.number("queueOffset")?,
         batch,
-        max_bytes: max_bytes
-            .filter(|bytes| *bytes > 0)
-            .map_or(STORED_BYTES_MAX, |bytes| bytes.min(STORED_BYTES_MAX)),
+        max_bytes: max_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX),
         commit: commit.filter(|_| flags & FLAG_COMMIT != 0),
         expression: (flags & FLAG_SUBSCRIPTION != 0).then(|| expression.to_owned()),
         sql,

@@ -82,7 +82,10 @@ fn merge_properties(stored: &[u8], overlay: &[u8], cluster: &str) -> Result<Vec<
     let mut total: usize = pairs.iter().copied().map(size).sum();
     // The format cannot hold more, and an error would block the queue.
     if total > PROPERTIES_LIMIT {
-        pairs.sort_by_key(|pair| size(*pair));
+        // What the broker adds goes first, and of that the original topic last.
+        let sent = Properties::parse(stored)?;
+        pairs
+            .sort_by_key(|pair| (sent.get(pair.0) != Some(pair.1), pair.0 != name::RETRY_TOPIC, size(*pair)));
     }
     while total > PROPERTIES_LIMIT
         && let Some(largest) = pairs.pop()
@@ -156,9 +159,9 @@ mod tests {
 
     #[test]
     fn full_properties_do_not_block_the_queue() {
-        let stored = stored(&format!("a\u{1}b\u{2}large\u{1}{}", "x".repeat(PROPERTIES_LIMIT - 10)));
+        let stored = stored(&format!("a\u{1}b\u{2}large\u{1}{}", "x".repeat(PROPERTIES_LIMIT - 11)));
         let encoded = rewritten(&stored, &Delivery::default());
         let properties = Properties::parse(Record::parse(&encoded).expect("valid").properties).expect("text");
-        assert_eq!(properties.iter().collect::<Vec<_>>(), [("CLUSTER", "east"), REGION, ("a", "b")]);
+        assert_eq!(properties.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["a", "large"]);
     }
 }

@@ -14,7 +14,8 @@ pub(super) async fn receive(call: &Call, _: &Session) -> Result<Frame> {
     let illegal = |remark| Rejection::new(response::MESSAGE_ILLEGAL, remark);
     let requester = properties::find(header.properties.as_bytes(), name::REPLY_TO_CLIENT)
         .ok_or_else(|| illegal(format!("the reply has no property {}", name::REPLY_TO_CLIENT)))?;
-    let (bytes, limit) = (call.request.body.len(), service.config.limits.body_bytes_max as usize);
+    let (bytes, limit) =
+        (call.request.body.len(), service.settings_of(call.broker_group()).limits.body_bytes_max as usize);
     if bytes > limit {
         return Err(illegal(format!("the reply's body has {bytes} bytes; the limit is {limit}")).into());
     }

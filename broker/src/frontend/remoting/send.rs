@@ -29,7 +29,7 @@ impl Sender {
     /// Queues a send behind the connection's earlier ones to the same queue. The future must be polled to its end.
     pub(super) fn start(&self, mut call: Call, session: &Session) -> Result<BoxFuture<'_, Result<Frame>>> {
         let header = Header::parse(&call.request)?;
-        let mut send = decode::send(&header, &call.request, &call.service().config.limits)?;
+        let mut send = decode::send(&header, &call.request)?;
         let attempt = self.retries.lock().begin(&mut send);
         let message_id = send.messages.first().and_then(|first| property(first, name::UNIQ_KEY));
         let message_id = message_id.unwrap_or_default().to_owned();

@@ -9,7 +9,7 @@ use mq_store::LogOffset;
 
 use super::{KeyScope, Produce};
 use crate::group::BrokerGroup;
-use crate::group::consume::read;
+use crate::group::consume::read::{self, StoredMessage};
 use crate::model::{BrokerError, Error, Message};
 
 const NOT_STORED_AGAIN: BrokerError =
@@ -27,18 +27,30 @@ impl BrokerGroup {
         if request.producer.is_some() {
             return Ok(results);
         }
+        let repeated = |result: &Result<MessageResult, _>| {
+            result.as_ref().ok().filter(|stored| stored.repeat).map(|first| LogOffset(first.item_offset))
+        };
+        let (repeats, offsets): (Vec<_>, Vec<_>) =
+            results.iter().enumerate().filter_map(|(index, result)| Some((index, repeated(result)?))).unzip();
+        if repeats.is_empty() {
+            return Ok(results);
+        }
+        // One read for all, since a batch can have tens of thousands of messages.
+        let reading =
+            Box::pin(async { read::read(&self.open()?.view.shared().records.clone(), offsets).await });
+        let copies =
+            tokio::time::timeout_at(request.deadline.into(), reading).await.ok().and_then(Result::ok);
+        let mut copies = copies.unwrap_or_default().into_iter();
         let (mut indexes, mut messages) = (Vec::new(), Vec::new());
-        for (index, (message, result)) in request.messages.iter().zip(&mut results).enumerate() {
-            let Some(first) = result.as_ref().ok().filter(|stored| stored.repeat) else { continue };
-            match tokio::time::timeout_at(request.deadline.into(), Box::pin(self.is_retry(message, first)))
-                .await
-            {
-                Ok(Ok(true)) => {}
-                Ok(Ok(false)) => {
+        for index in repeats {
+            let message = &request.messages[index];
+            match copies.next().and_then(|first| is_retry(message, first)) {
+                Some(true) => {}
+                Some(false) => {
                     indexes.push(index);
                     messages.push(message.clone());
                 }
-                _ => *result = Err(NOT_STORED_AGAIN),
+                None => results[index] = Err(NOT_STORED_AGAIN),
             }
         }
         if !messages.is_empty() {
@@ -51,20 +63,18 @@ impl BrokerGroup {
         }
         Ok(results)
     }
+}
 
-    /// Returns whether `first`, which has the same send key, was an attempt of the same send.
-    async fn is_retry(&self, message: &Message, first: &MessageResult) -> Result<bool, BrokerError> {
-        let records = self.open()?.view.shared().records.clone();
-        let Some(stored) = read::read(&records, vec![LogOffset(first.item_offset)]).await?.pop().flatten()
-        else {
-            // The copy is purged. Only the key of a gRPC send names its client.
-            return Ok(message.remoting.is_none());
-        };
-        let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
-        Ok(match &message.remoting {
-            Some(send) => record.prepared_offset.cast_unsigned() == send.request_id,
-            // The properties of a half message are stored after its sender.
-            None => record.body == &message.body[..] && record.properties.ends_with(&message.properties),
-        })
-    }
+/// Returns whether `first`, which has the same send key, was an attempt of the same send. `None` if it is malformed.
+fn is_retry(message: &Message, first: Option<StoredMessage>) -> Option<bool> {
+    let Some(stored) = first else {
+        // The copy is purged. Only the key of a gRPC send names its client.
+        return Some(message.remoting.is_none());
+    };
+    let record = Record::parse(&stored.record).ok()?;
+    Some(match &message.remoting {
+        Some(send) => record.prepared_offset.cast_unsigned() == send.request_id,
+        // The properties of a half message are stored after its sender.
+        None => record.body == &message.body[..] && record.properties.ends_with(&message.properties),
+    })
 }

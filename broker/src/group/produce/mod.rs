@@ -72,7 +72,14 @@ impl BrokerGroup {
         }
         let now = self.raft.due_time().max(self.open()?.view.due_time());
         let latest = now.max(request.received_ms).saturating_add(request.delay_ms_max);
-        let limits = validate::TimeLimits { now, latest, check_after_ms: request.check_after_ms };
+        let settings = self.settings();
+        let limits = validate::TimeLimits {
+            now,
+            latest,
+            check_after_ms: request.check_after_ms,
+            transaction_age_ms_max: settings.limits.transaction_age_ms_max,
+            delay_levels: &settings.delay_levels,
+        };
         let mut releases = Vec::with_capacity(request.messages.len());
         for message in request.messages {
             match message.remoting {
@@ -131,7 +138,9 @@ impl BrokerGroup {
 
     /// Reserves in-flight bytes for the messages, or fails with `Busy`.
     fn reserve_in_flight(&self, messages: &[Message]) -> Result<SemaphorePermit<'_>, BrokerError> {
-        let bytes: usize = messages.iter().map(|message| message.body.len() + 1_024).sum();
+        // The frame limit bounds the overhead of a larger batch, which must not take the whole budget.
+        let overhead = 1_024 * messages.len().min(1_024);
+        let bytes = overhead + messages.iter().map(|message| message.body.len()).sum::<usize>();
         let busy = || BrokerError::Busy {
             what: "bytes of sends in flight",
             value: self.in_flight_max - self.in_flight.available_permits() as u64 + bytes as u64,

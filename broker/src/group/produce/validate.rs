@@ -5,10 +5,11 @@ use mq_protocol::message::properties::name;
 use mq_protocol::names::{Field, Invalid, Problem};
 use mq_protocol::topic_type;
 
+use crate::config::delay_levels;
 use crate::model::{Error, ErrorCode, InvalidRequest, Message, MessageType as T, content_type, property};
 use crate::state::Topic;
 
-/// Longest delay before the first transaction check that a message may request.
+/// Longest delay before the first transaction check that a gRPC message may request.
 const CHECK_AFTER_MS_MAX: u64 = 3_600_000;
 
 /// Returns the message's type, or a description of how its properties and its declared type conflict.
@@ -61,23 +62,35 @@ pub(super) fn check_queue(topic: &Topic, message: &Message) -> Result<(), Invali
 
 /// The times, in milliseconds, that decide when a message becomes visible.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TimeLimits {
+pub(super) struct TimeLimits<'a> {
     /// The group's due time.
     pub now: u64,
     /// The latest allowed delivery time.
     pub latest: u64,
     /// The default delay before the first transaction check.
     pub check_after_ms: u64,
+    /// The age at which a transaction expires.
+    pub transaction_age_ms_max: u64,
+    pub delay_levels: &'a str,
 }
 
 /// Returns when the message becomes visible. A delivery time in the past means now; one too far ahead is rejected.
-pub(super) fn release(message: &Message, limits: &TimeLimits) -> Result<Release, Error> {
+pub(super) fn release(message: &Message, limits: &TimeLimits<'_>) -> Result<Release, Error> {
     if property(message, name::TRAN_MSG).is_some() {
-        let check_after_ms =
-            message.check_after_ms.map_or(limits.check_after_ms, |ms| ms.min(CHECK_AFTER_MS_MAX));
+        // RocketMQ does not limit the request of a remoting producer, and early checks would use up its attempts.
+        let max = CHECK_AFTER_MS_MAX.max(if message.remoting.is_some() {
+            limits.transaction_age_ms_max
+        } else {
+            0
+        });
+        let check_after_ms = message.check_after_ms.map_or(limits.check_after_ms, |ms| ms.min(max));
         return Ok(Release::Commit { check_after_ms });
     }
     if let Some(delay_ms) = message.remoting.as_ref().and_then(|send| send.delay_ms) {
+        // The first node used the default levels, none of which is 0, and may not know the broker group's.
+        let level = property(message, name::DELAY_LEVEL).and_then(|level| level.parse::<u64>().ok());
+        let level = level.filter(|level| *level > 0 && delay_ms > 0);
+        let delay_ms = level.map_or(delay_ms, |level| delay_levels::delay_ms(limits.delay_levels, level));
         return match limits.now.saturating_add(delay_ms) {
             _ if delay_ms == 0 => Ok(Release::AtOnce),
             due if due <= limits.latest => Ok(Release::Due(due)),
@@ -108,6 +121,27 @@ mod tests {
     const GROUP: (&str, &str) = (name::SHARDING_KEY, "g");
     const DELAY: (&str, &str) = (name::TIMER_DELIVER_MS, "0");
     const HALF: (&str, &str) = (name::TRAN_MSG, "true");
+    const LIMITS: TimeLimits<'static> = TimeLimits {
+        now: 0,
+        latest: u64::MAX,
+        check_after_ms: 6_000,
+        transaction_age_ms_max: 9_000_000,
+        delay_levels: "1s 1h 1d",
+    };
+
+    #[test]
+    fn leader_decides_the_times_of_a_remoting_send() {
+        let release = |property, delay_ms, check_after_ms| {
+            let remoting = Some(crate::model::RemotingSend { delay_ms, ..Default::default() });
+            let message = Message { remoting, check_after_ms, ..message(T::Unspecified, &[property]) };
+            release(&message, &LIMITS).expect("valid")
+        };
+        assert_eq!(release((name::DELAY_LEVEL, "2"), Some(5_000), None), Release::Due(3_600_000));
+        assert_eq!(release((name::DELAY_LEVEL, "0"), Some(5_000), None), Release::Due(5_000), "a timer");
+        assert_eq!(release((name::DELAY_LEVEL, "2"), Some(0), None), Release::AtOnce, "a dead letter");
+        assert_eq!(release(HALF, None, Some(7_200_000)), Release::Commit { check_after_ms: 7_200_000 });
+        assert_eq!(release(HALF, None, Some(u64::MAX)), Release::Commit { check_after_ms: 9_000_000 });
+    }
 
     fn message(declared: T, properties: &[(&str, &str)]) -> Message {
         let mut builder = PropertiesBuilder::new();
@@ -156,7 +190,7 @@ mod tests {
     #[test]
     fn delivery_time_is_bounded_and_a_past_one_means_now() {
         let (now, day) = (1_000_000_000_000_i64, 86_400_000);
-        let limits = TimeLimits { now: now as u64, latest: (now + 40 * day) as u64, check_after_ms: 6_000 };
+        let limits = TimeLimits { now: now as u64, latest: (now + 40 * day) as u64, ..LIMITS };
         let release = |ms: i128| {
             release(&message(T::Delay, &[(name::TIMER_DELIVER_MS, &ms.to_string())]), &limits)
                 .map_err(|error| error.code)

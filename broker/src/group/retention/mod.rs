@@ -53,28 +53,21 @@ pub(crate) struct Retention {
     pub subscriptions: Arc<dyn SubscriptionSource>,
 }
 
-/// Returns the settings that were changed at run time, as far as this member has applied them.
-pub(crate) fn stored_settings(group: &BrokerGroup) -> BTreeMap<String, String> {
-    let stored = group.open().map(|open| open.view.shared().retained.read().settings.values().clone());
-    stored.unwrap_or_default()
-}
-
 impl Retention {
-    /// Returns the settings in effect for a broker group. Fails if a later release stored one that this one cannot
-    /// read, since ignoring it could delete messages early.
-    fn settings_of(&self, group: &BrokerGroup) -> Result<RetentionSection, BrokerError> {
-        self.settings.with_stored(&stored_settings(group)).map_err(|detail| BrokerError::Internal { detail })
+    fn settings_of(group: &BrokerGroup) -> Result<RetentionSection, BrokerError> {
+        let settings = group.configured_settings().retention_with(&group.stored_settings());
+        settings.map_err(|detail| BrokerError::Internal { detail })
     }
 
     pub(crate) async fn run(self: Arc<Self>, group: Arc<BrokerGroup>, stop: CancellationToken) {
         let (mut stored, mut last_pass) = (BTreeMap::new(), Instant::now());
         let mut interval = Duration::from_millis(self.settings.clean_interval_ms);
         while tokio::time::timeout(interval.min(SETTINGS_POLL_INTERVAL), stop.cancelled()).await.is_err() {
-            let current = stored_settings(&group);
+            let current = group.stored_settings();
             if current != stored {
                 stored = current;
-                self.warn_of_overrides(&group, &stored);
-                let settings = self.settings_of(&group);
+                Self::warn_of_overrides(&group, &stored);
+                let settings = Self::settings_of(&group);
                 interval =
                     settings.map_or(interval, |settings| Duration::from_millis(settings.clean_interval_ms));
             }
@@ -95,9 +88,9 @@ impl Retention {
         }
     }
 
-    fn warn_of_overrides(&self, group: &BrokerGroup, stored: &BTreeMap<String, String>) {
+    fn warn_of_overrides(group: &BrokerGroup, stored: &BTreeMap<String, String>) {
         for (key, value) in stored {
-            let configured = self.settings.value(key);
+            let configured = group.configured_settings().value(key);
             if configured != *value {
                 tracing::warn!(
                     group = group.name,
@@ -123,7 +116,7 @@ impl Retention {
         if segments.is_empty() {
             return Ok(unchanged(&view));
         }
-        let used = self.settings_of(group)?;
+        let used = Self::settings_of(group)?;
         let input = self.input(group, &used, &view, segments);
         let (due_time, log_end) = (input.due_time, input.log_end);
         let decision = |knows_subscriptions: bool| {
@@ -154,7 +147,7 @@ impl Retention {
         let count = unpin(group, term, &segments, log_end, deadline).await?;
         let Some(&last) = segments[..count].last() else { return Ok(unchanged(&view)) };
         // Relocation takes time, during which retention may have been raised.
-        if self.settings_of(group)? != used {
+        if Self::settings_of(group)? != used {
             return Ok(unchanged(&view));
         }
         let bound = propose_floor(group, term, due_time, last, deadline).await?;

@@ -199,12 +199,6 @@ pub trait CheckSender: Send + Sync {
 pub(crate) struct TransactionChecker {
     pub group: Arc<BrokerGroup>,
     pub sender: Arc<dyn CheckSender>,
-    /// Time between two checks of a transaction.
-    pub interval_ms: u64,
-    /// A transaction expires after this many checks.
-    pub checks_max: u32,
-    /// A transaction expires at this age, however few checks were sent.
-    pub age_ms_max: u64,
 }
 
 impl TransactionChecker {
@@ -270,7 +264,8 @@ impl TransactionChecker {
             if !items.is_empty() {
                 self.group.raft.propose(term, items, Instant::now() + COMMIT_TIMEOUT).await?;
             }
-            let until = Instant::now() + Duration::from_millis(self.interval_ms);
+            let until = Instant::now()
+                + Duration::from_millis(self.group.settings().limits.transaction_check_interval_ms);
             unsent.difference(&sent).for_each(|topic_id| backoff.add(*topic_id, until));
             if !unsent.is_disjoint(&sent) {
                 // These topics have producers, but their command queues are full.
@@ -282,7 +277,8 @@ impl TransactionChecker {
     /// Returns the next batch of due half messages. An error resets `backoff`, forcing a full scan.
     async fn due(&self, now: u64, backoff: &mut CheckBackoff) -> Result<Due, BrokerError> {
         let halves = Arc::clone(&self.group.open()?.view.shared().halves);
-        let (mut state, age_ms_max) = (std::mem::take(backoff), self.age_ms_max);
+        let (mut state, age_ms_max) =
+            (std::mem::take(backoff), self.group.settings().limits.transaction_age_ms_max);
         let scan = blocking(move || {
             if let Some(time) = state.begin_scan(Instant::now(), now) {
                 halves.rewind(time);
@@ -312,7 +308,10 @@ impl TransactionChecker {
         let topic = view.topic_by_id(topic_id).filter(|topic| topic.incarnation == incarnation);
         let Some(topic) = topic else { return end(Resolution::Rollback as i32) };
         let age_ms = now.saturating_sub(half.stored_at);
-        if half.checks >= self.checks_max || age_ms >= self.age_ms_max {
+        let settings = self.group.settings();
+        if half.checks >= settings.limits.transaction_checks_max
+            || age_ms >= settings.limits.transaction_age_ms_max
+        {
             let (topic, checks) = (&topic.name, half.checks);
             tracing::warn!(topic, checks, age_ms, "transaction expired without a decision");
             return end(Resolution::GiveUp as i32);
@@ -326,8 +325,12 @@ impl TransactionChecker {
         };
         let is_remoting = is_from_remoting(&check.half_message);
         let asked = self.sender.send_check(&self.group, check).await;
-        let command =
-            CheckTransactionCommand { message, checks: half.checks, pause_ms: self.interval_ms, asked };
+        let command = CheckTransactionCommand {
+            message,
+            checks: half.checks,
+            pause_ms: settings.limits.transaction_check_interval_ms,
+            asked,
+        };
         let item = encode_command(command::CHECK_TRANSACTION, &command);
         Ok(match asked {
             true => CheckOutcome::Sent { item, topic_id },

@@ -8,13 +8,12 @@ use mq_protocol::cluster::{
     GetConfigRequest, GetConfigResponse, Setting, SettingsCommand, UpdateSettingsRequest,
     UpdateSettingsResponse,
 };
-use mq_protocol::command;
+use mq_protocol::{command, feature_level};
 use mq_runtime::telemetry::{self, LogLevel};
 
 use super::{AdminService, ok};
 use crate::config::Config;
-use crate::config::changes::Changes;
-use crate::group::retention::stored_settings;
+use crate::config::changes::{Changes, is_retention};
 use crate::group::{BrokerGroup, encode_command};
 use crate::model::{BrokerError, Error, ErrorCode, RequestContext, Result};
 use crate::service::{Replica, traced};
@@ -30,18 +29,18 @@ impl AdminService {
         let mut notes = Vec::new();
         for group in groups.iter() {
             let note = |(key, value): (String, String)| {
-                let (name, own) = (&group.name, started.retention.value(&key));
+                let (name, own) = (&group.name, started.value(&key));
                 format!(
                     "Changed at run time in broker group {name}: {key} = {value} (this node's settings: {own})"
                 )
             };
-            notes.extend(stored_settings(group).into_iter().map(note));
+            notes.extend(group.stored_settings().into_iter().map(note));
         }
-        let all: Vec<_> = groups.iter().map(|group| stored_settings(group)).collect();
+        let all: Vec<_> = groups.iter().map(|group| group.stored_settings()).collect();
         let mut common = all.first().cloned().unwrap_or_default();
         common.retain(|key, value| all.iter().all(|stored| stored.get(key) == Some(value)));
         if all.iter().any(|stored| *stored != common) {
-            notes.push("Where the broker groups differ, [retention] shows this node's settings.".to_owned());
+            notes.push("Where the broker groups differ, this node's own settings are shown.".to_owned());
         }
         match (telemetry::changed_level(), telemetry::environment_filter()) {
             (Some(level), _) => {
@@ -58,18 +57,17 @@ impl AdminService {
 
     /// Returns the settings in effect for this node's member of a broker group.
     pub(crate) fn replica_config(&self, replica: Replica<'_>) -> Config {
-        self.effective_config(&stored_settings(replica.0))
+        self.effective_config(&replica.0.stored_settings())
     }
 
     /// Returns this node's settings with the current log level, overridden by those that a broker group stores.
     fn effective_config(&self, stored: &BTreeMap<String, String>) -> Config {
-        let mut config = self.broker.config.clone();
+        let mut config = self.broker.config.with_stored(stored);
         config.logging.level = telemetry::changed_level().unwrap_or(config.logging.level);
-        config.retention = config.retention.with_stored(stored).unwrap_or(config.retention);
         config
     }
 
-    /// Changes this process's log level, and the retention of the named broker group or of all on this node.
+    /// Changes this process's log level, and the stored settings of the named broker group or of all on this node.
     pub async fn update_settings(
         &self,
         cx: &RequestContext,
@@ -77,27 +75,30 @@ impl AdminService {
     ) -> Result<UpdateSettingsResponse> {
         let config = &self.broker.config;
         let invalid = |problem| Error::new(ErrorCode::BadRequest, problem);
-        let Changes { level, retention } = Changes::parse(config, &request.settings).map_err(invalid)?;
+        let Changes { level, stored } = Changes::parse(config, &request.settings).map_err(invalid)?;
         let mut groups = match request.group.as_str() {
             "" => config.data_groups().map(|group| group.name.clone()).collect(),
             name => vec![name.to_owned()],
         };
-        if retention.is_empty() {
+        if stored.is_empty() {
             groups.clear();
         } else if groups.is_empty() {
-            return Err(invalid(format!("{} stores no broker group, so it has no retention", config.node)));
+            return Err(invalid(format!(
+                "{} stores no broker group, so only its log level can change",
+                config.node
+            )));
         }
-        let results = join_all(groups.iter().map(|group| self.store_settings(cx, group, &retention))).await;
+        let results = join_all(groups.iter().map(|group| self.store_settings(cx, group, &stored))).await;
         let mut changed = level.is_some_and(|level| level != telemetry::changed_level());
         for (group, result) in groups.iter().zip(results) {
             changed |=
                 result.map_err(|error| Error { message: format!("{group}: {}", error.message), ..error })?;
         }
         let effective = |Setting { key, value }| {
-            let value = value.or_else(|| Some(config.retention.value(&key)));
+            let value = value.or_else(|| Some(config.value(&key)));
             Setting { key, value }
         };
-        let mut settings: Vec<_> = retention.into_iter().map(effective).collect();
+        let mut settings: Vec<_> = stored.into_iter().map(effective).collect();
         if let Some(level) = level {
             let failed = |problem| Error::new(ErrorCode::InternalServerError, problem);
             settings.push(mq_node::settings::set_level(level, config.logging.level).map_err(failed)?);
@@ -109,10 +110,17 @@ impl AdminService {
     async fn store_settings(&self, cx: &RequestContext, name: &str, settings: &[Setting]) -> Result<bool> {
         let request = UpdateSettingsRequest { settings: settings.to_vec(), group: name.to_owned() };
         let is_stored = |group: &BrokerGroup| {
-            let stored = stored_settings(group);
+            let stored = group.stored_settings();
             settings.iter().all(|setting| stored.get(&setting.key) == setting.value.as_ref())
         };
+        // An earlier release stops its retention at a key that it does not know.
+        if !settings.iter().all(|setting| is_retention(&setting.key)) {
+            self.group(name)?
+                .require_level(feature_level::RUNTIME_LIMITS, "changing this setting at run time")?;
+        }
         let response = self.on_leader(cx, name, &request, |group, term, deadline| async move {
+            let checked = self.broker.config.check_change(group.stored_settings(), settings);
+            checked.map_err(|problem| Error::new(ErrorCode::BadRequest, problem))?;
             let changed = !is_stored(&group);
             let item = encode_command(command::SETTINGS, &SettingsCommand { settings: settings.to_vec() });
             // A shorter retention is the way out of a full disk.

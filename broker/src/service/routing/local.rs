@@ -44,9 +44,13 @@ impl BrokerService {
         self.open_groups().map(|group| self.local_group(group))
     }
 
-    pub(crate) fn local_copies(&self, topic: &str) -> impl Iterator<Item = (LocalGroup<'_>, Arc<Topic>)> {
-        self.open_groups()
-            .filter_map(move |group| group.topic("", topic).map(|copy| (self.local_group(group), copy)))
+    /// Returns the copies of a topic, with the permission that routes show.
+    pub(crate) fn local_copies(&self, topic: &str) -> impl Iterator<Item = (LocalGroup<'_>, Topic)> {
+        self.open_groups().filter_map(move |group| {
+            let mut copy = Topic::clone(&*group.topic("", topic)?);
+            copy.permission &= group.permission();
+            Some((self.local_group(group), copy))
+        })
     }
 
     /// Returns the topics without a namespace.

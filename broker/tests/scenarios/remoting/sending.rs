@@ -132,7 +132,9 @@ async fn batch_is_stored_whole_and_in_order_or_not_at_all() {
     assert_eq!(ok(&mut client, batch_of(&["a", "c"])).await.number("queueOffset"), Ok(3));
     let truncated = batch_of(&["d", "e"]);
     let truncated = truncated.clone().with_body(truncated.body.slice(..truncated.body.len() - 1));
-    for rejected in [batch_of(&["d", ""]), truncated] {
+    let entry = |body: Vec<u8>| batch::Entry { flag: 0, body: body.into(), properties: "".into() };
+    let too_large = batch_of(&[]).with_body(batch::encode(&[entry(vec![0]), entry(vec![0; (4 << 20) + 1])]));
+    for rejected in [too_large, truncated] {
         assert_eq!(client.call(rejected).await.expect("a response").code, response::MESSAGE_ILLEGAL);
     }
     let pulled = ok(&mut client, pull("g", "t", 1, 0, 0)).await;
@@ -148,14 +150,14 @@ async fn invalid_send_fails_alone_with_its_value_and_limit() {
     let (_env, configs, brokers) = started(1).await;
     put_topic(&configs[0], "t", MessageType::Normal).await;
     let mut client = connect(&configs[0]).await;
-    let long = "x".repeat(20_000);
+    let long = "x".repeat(32_767);
     let cases = [
         (send("t", 0, "ok", &[]), response::SUCCESS, ""),
-        (send("t", 0, "", &[]), response::MESSAGE_ILLEGAL, "empty"),
+        (send("t", 0, "", &[]), response::SUCCESS, ""),
         (send("t", 0, "ok", &[]), response::SUCCESS, ""),
         (send("t", 0, "x", &[("TIMER_DELAY_SEC", "99999999")]), response::MESSAGE_ILLEGAL, "99999999 s"),
         (send("t", 0, vec![0; (4 << 20) + 1], &[]), response::MESSAGE_ILLEGAL, "4194305"),
-        (send("t", 0, "x", &[("k", &long)]), response::MESSAGE_ILLEGAL, "16384"),
+        (send("t", 0, "x", &[("k", &long)]), response::MESSAGE_ILLEGAL, "32767"),
         (send("t", 0, "x", &[("DELAY", "soon")]), response::MESSAGE_ILLEGAL, "soon"),
         (send("t", 0, "x", &[("DELAY", "1"), ("TRAN_MSG", "true")]), response::MESSAGE_ILLEGAL, "delayed"),
         (send("t", 4, "x", &[]), response::INVALID_PARAMETER, "4 queues"),
@@ -173,7 +175,7 @@ async fn invalid_send_fails_alone_with_its_value_and_limit() {
         let response = client.response(opaque).await.expect("a response");
         assert!(response.code == code && response.remark.contains(text), "{text}: {response:?}");
     }
-    assert_eq!(stored(&configs[0], "t").await, 3);
+    assert_eq!(stored(&configs[0], "t").await, 4);
     stop(brokers).await;
 }
 

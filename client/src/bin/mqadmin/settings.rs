@@ -17,10 +17,11 @@ const LOG_LEVEL: &str = "logging.level";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
-    /// Change retention or the log level of running brokers
+    /// Change retention, limits, the permission, automatic creation or the log level of running brokers
     ///
-    /// Retention (`retention.*`, fileReservedTime, deleteWhen in UTC) is stored in each broker group and overrides the
-    /// settings files until --reset. The log level (`logging.level`) lasts until a node restarts.
+    /// Takes RaftMQ's keys and RocketMQ's, such as fileReservedTime, deleteWhen (in UTC), maxMessageSize and
+    /// brokerPermission. A change is stored in each broker group and overrides the settings files until --reset. The log
+    /// level (`logging.level`) lasts until a node restarts.
     #[command(name = "updateBrokerConfig")]
     UpdateBrokerConfig(UpdateBrokers),
     /// Change the log level (`logging.level`) of the name servers given with -n, until they restart
@@ -33,7 +34,7 @@ pub(crate) struct UpdateBrokers {
     /// Change only this broker and its broker groups, by API address (port 10911); -c changes all
     #[arg(short = 'b', long = "brokerAddr", value_parser = address_list)]
     broker_addr: Option<String>,
-    /// Change only the members of this broker group, and only its retention
+    /// Change only the members of this broker group, and only the settings that it stores
     #[arg(long = "broker-group", alias = "brokerName")]
     broker_group: Option<String>,
     /// Include followers, as is always the case

@@ -155,18 +155,26 @@ pub(super) async fn limits(c: &mut Actor) -> Step {
     let setting = |key| c.context.setting(key).map(|value| value as usize);
     let body_max = setting("limits.body_bytes_max")
         .filter(|max| setting("log.frame_limit").is_none_or(|frame| 2 * max <= frame));
-    let count_max = setting("limits.properties_count_max").unwrap_or(128);
-    let bytes_max = setting("limits.properties_bytes_max").unwrap_or(16 << 10);
+    let (count_max, bytes_max) =
+        (setting("limits.properties_count_max"), setting("limits.properties_bytes_max"));
     for excess in [0, 1] {
         let mut bare =
             || Draft { tag: None, keys: Vec::new(), trace_context: None, codec: None, ..c.draft() };
-        let many = (0..count_max + excess).map(|index| (format!("p{index:x}"), "v".to_owned())).collect();
-        let long = [("p".to_owned(), "v".repeat(bytes_max - 1 + excess))].into();
+        // By default, only the size of a record's properties counts, which includes the system's.
+        let count =
+            count_max.map_or([bytes_max.map_or(2_000, |max| max / 8), 8_193][excess], |max| max + excess);
+        let bytes = bytes_max.map_or([32_000, 32_768][excess], |max| max + excess);
+        let many = (0..count).map(|index| (format!("p{index:x}"), "v".to_owned())).collect();
+        let long = [("p".to_owned(), "v".repeat(bytes - 1))].into();
         let mut drafts = vec![Draft { properties: many, ..bare() }, Draft { properties: long, ..bare() }];
         drafts.push(Draft { body: vec![1; 1 - excess].into(), ..bare() });
         drafts.extend(body_max.map(|max| Draft { body: vec![1; max + excess].into(), ..bare() }));
         for draft in drafts {
             let sender = c.sender(2, true);
+            if draft.body.is_empty() && sender == Sender::Remoting {
+                // Only gRPC requires a body.
+                continue;
+            }
             if excess == 0 {
                 c.store(sender, 0, &mut [draft]).await?;
                 continue;

@@ -37,6 +37,7 @@ impl Snapshot<'_> {
         // Every member forwards, so another one can stand in for a leader that has not published its port.
         let first = ports.remove(&record.leader_id).or_else(|| Some(ports.pop_first()?.1));
         let auto_create_topics = first.as_ref().is_some_and(|port| port.auto_create_topics);
+        let auto_create_queues = first.as_ref().and_then(|port| port.auto_create_queues);
         ports.extend(first.map(|port| (0, port)));
         let stable =
             self.value(routes::STABLE_ADDRESSES, name).filter(|address| host_port::check(address).is_ok());
@@ -49,6 +50,7 @@ impl Snapshot<'_> {
             down: record.lost,
             read_only: self.value(routes::READ_ONLY_GROUPS, name).is_some(),
             auto_create_topics,
+            auto_create_queues,
         }
     }
 }

@@ -35,7 +35,10 @@ final class BrokerCases {
     static void unsupported(Case c) throws Exception {
         c.requireRaftMq();
         String address = c.cluster.masters().firstEntry().getValue();
-        c.rejected(29, "needs a restart", "updateBrokerConfig -b %s -k maxMessageSize -v 1", address);
+        c.rejected(29, "needs a restart", "updateBrokerConfig -b %s -k listenPort -v 1", address);
+        c.rejected(29, "expected 1 to", "updateBrokerConfig -b %s -k maxMessageSize -v 0", address);
+        c.mqadmin("updateBrokerConfig -b %s -k transactionCheckMax -v 16", address).has("success");
+        c.mqadmin("getBrokerConfig -b %s", address).hasRow("transactionCheckMax", "=", 16);
         c.mqadmin("getBrokerConfig -b %s", address).hasRow("maxMessageSize", "=", 4 << 20);
         c.mqadmin("updateBrokerConfig -b %s -k fileReservedTime -v 96", address).has("success");
         c.mqadmin("getBrokerConfig -b %s", address).hasRow("fileReservedTime", "=", 96);

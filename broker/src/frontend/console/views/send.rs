@@ -111,7 +111,7 @@ async fn send(session: &Session, topic: &Resource) -> Result<String> {
         let details = format!("topic {:?}, message id {id}", label(topic));
         let change = AuditedChange::new(session.caller.clone(), "SendMessage", details);
         let result = async {
-            let decoded = decode::send(request.messages.clone(), &MetadataMap::new(), &broker.config.limits)?;
+            let decoded = decode::send(request.messages.clone(), &MetadataMap::new())?;
             broker.send(&session.context(), decoded).await?.into_iter().try_for_each(|one| one.map(drop))
         };
         let result = result.await;

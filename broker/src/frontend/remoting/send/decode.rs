@@ -11,9 +11,9 @@ use mq_remoting::{Frame, Rejection, batch, request, response, version};
 use mq_runtime::random;
 
 use super::super::Result;
-use crate::config::Limits;
-use crate::model::{Message, RemotingSend, delay_of_level, property};
-use crate::service::validate::MESSAGES_MAX;
+use crate::config::delay_levels;
+use crate::model::{Message, RemotingSend, property};
+use crate::service::validate::BATCH_MESSAGES_MAX;
 
 /// The system flag's bits for the compression algorithm. 0 and 3 both mean zlib.
 const COMPRESSION_TYPE: u32 = 0x700;
@@ -86,7 +86,7 @@ fn illegal(remark: impl Into<String>) -> Rejection {
     Rejection::new(response::MESSAGE_ILLEGAL, remark)
 }
 
-pub(super) fn send(header: &Header<'_>, frame: &Frame, limits: &Limits) -> Result<Send> {
+pub(super) fn send(header: &Header<'_>, frame: &Frame) -> Result<Send> {
     let length = header.producer_group.len();
     if length > PRODUCER_GROUP_MAX {
         return Err(illegal(format!(
@@ -97,9 +97,9 @@ pub(super) fn send(header: &Header<'_>, frame: &Frame, limits: &Limits) -> Resul
     names::topic(header.topic)?;
     let dead_letters = header.dead_letter_topic(frame.version);
     let mut messages = if header.is_batch {
-        batch_messages(header, &frame.body, limits)?
+        batch_messages(header, &frame.body)?
     } else {
-        vec![message(header, header.flag, frame.body.clone(), header.properties.as_bytes(), limits)?]
+        vec![message(header, header.flag, frame.body.clone(), header.properties.as_bytes())?]
     };
     let queue = if dead_letters.is_some() { 0 } else { u32::try_from(header.queue).unwrap_or(0) };
     for message in &mut messages {
@@ -111,15 +111,15 @@ pub(super) fn send(header: &Header<'_>, frame: &Frame, limits: &Limits) -> Resul
     Ok(Send { topic: dead_letters.unwrap_or_else(|| header.topic.to_owned()), queue, messages })
 }
 
-fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<Vec<Message>> {
+fn batch_messages(header: &Header<'_>, body: &Bytes) -> Result<Vec<Message>> {
     if header.system_flag & FLAG_COMPRESSED != 0 {
         return Err(illegal("a batch cannot be compressed").into());
     }
     // A message of another batch is never a duplicate, or a part of this one would be stored apart from the rest.
     let first_salt = rustc_hash::FxBuildHasher.hash_one(body) as u32;
-    let entries = (0..).zip(batch::decode(body.clone(), MESSAGES_MAX)?);
+    let entries = (0..).zip(batch::decode(body.clone(), BATCH_MESSAGES_MAX)?);
     let convert = |(index, entry): (u32, batch::Entry)| {
-        let mut message = message(header, entry.flag, entry.body, &entry.properties, limits)?;
+        let mut message = message(header, entry.flag, entry.body, &entry.properties)?;
         let is_pending =
             [name::TRAN_MSG, name::TIMER_DELIVER_MS].iter().any(|key| property(&message, key).is_some());
         match &mut message.remoting {
@@ -133,15 +133,9 @@ fn batch_messages(header: &Header<'_>, body: &Bytes, limits: &Limits) -> Result<
     entries.map(convert).collect()
 }
 
-fn message(
-    header: &Header<'_>,
-    flag: i32,
-    body: Bytes,
-    properties: &[u8],
-    limits: &Limits,
-) -> Result<Message> {
+fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8]) -> Result<Message> {
     let properties = Properties::parse(properties).map_err(|error| illegal(error.to_string()))?;
-    check_limits(&properties, limits)?;
+    properties.get(name::UNIQ_KEY).filter(|id| !id.is_empty()).map_or(Ok(()), names::message_id)?;
     let delay_ms = delay_ms(&properties)?;
     // A consumer's copy of a committed message can still have the property.
     let is_half = properties.get(name::TRAN_MSG).is_some_and(|value| value.eq_ignore_ascii_case("true"))
@@ -177,20 +171,6 @@ fn message(
     })
 }
 
-fn check_limits(properties: &Properties<'_>, limits: &Limits) -> Result<(), Invalid> {
-    let (count, limit) = (properties.user().count(), limits.properties_count_max as usize);
-    if count > limit {
-        return Err(Invalid::new(Field::Properties, "", Problem::TooMany { value: count, limit }));
-    }
-    let indexed = [name::TAGS, name::KEYS].iter().filter_map(|key| properties.get(key)).map(str::len);
-    let value = properties.user().map(|(key, value)| key.len() + value.len()).chain(indexed).sum();
-    let limit = limits.properties_bytes_max as usize;
-    if value > limit {
-        return Err(Invalid::new(Field::Properties, "", Problem::TooLong { value, limit }));
-    }
-    properties.get(name::UNIQ_KEY).filter(|id| !id.is_empty()).map_or(Ok(()), names::message_id)
-}
-
 /// Returns the relative delay. A delay level overrides the timer properties, as in RocketMQ.
 fn delay_ms(properties: &Properties<'_>) -> Result<Option<u64>, Invalid> {
     let number = |key| {
@@ -202,7 +182,8 @@ fn delay_ms(properties: &Properties<'_>) -> Result<Option<u64>, Invalid> {
         Ok(value.map(|value| u64::try_from(value).unwrap_or(0)))
     };
     if let Some(level @ 1..) = number(name::DELAY_LEVEL)? {
-        return Ok(Some(delay_of_level(level)));
+        // The leader replaces this with the broker group's level, unless its release has only the default ones.
+        return Ok(Some(delay_levels::delay_ms(delay_levels::DEFAULT, level)));
     }
     Ok(number(name::TIMER_DELAY_SEC)?
         .map(|seconds| seconds.saturating_mul(1_000))

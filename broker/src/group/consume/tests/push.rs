@@ -48,8 +48,13 @@ pub(super) fn start_maintenance(node: &mut Node, settings: ConsumeSection) -> Ma
     node.consumer = ConsumeService::new("broker-a", node.raft.clone(), node.view.clone(), settings);
     let headroom = Headroom::new(Path::new("/nowhere"), 64 << 20);
     let disk = Arc::new(DiskMonitor::new(99, Arc::new(headroom)));
-    let group =
-        Arc::new(BrokerGroup::new("broker-a".into(), node.raft.clone(), 64 << 20, disk, Arc::default()));
+    let group = Arc::new(BrokerGroup::new(
+        "broker-a".into(),
+        node.raft.clone(),
+        &crate::config::Config::default(),
+        disk,
+        Arc::default(),
+    ));
     group.set_open(OpenState { view: node.view.clone(), consumer: Arc::clone(&node.consumer) });
     let (clients, stopping) = (Arc::new(Clients::new(10)), tokio_util::sync::CancellationToken::new());
     let known = Arc::clone(&clients);

@@ -19,6 +19,17 @@ const DEFAULT_QUEUES: Queues = Queues { read: 16, write: 16, permission: READ | 
 /// The topic over which RocketMQ's proxies exchange heartbeats.
 const PROXY_TOPIC: &str = "DefaultHeartBeatSyncerTopic";
 
+/// Topics that every RocketMQ broker creates, apart from those with a reserved prefix.
+const BUILT_IN_TOPICS: [&str; 7] = [
+    "TBW102",
+    "SELF_TEST_TOPIC",
+    "BenchmarkTest",
+    "OFFSET_MOVED_EVENT",
+    "SCHEDULE_TOPIC_XXXX",
+    "TRANS_CHECK_MAX_TIME_TOPIC",
+    "CHECKPOINT_TOPIC",
+];
+
 /// The settings and attributes that RaftMQ lacks, with the values that describe what it does anyway.
 const FIXED: &[(&str, &[&str])] = &[
     ("topicFilterType", &["single_tag"]),
@@ -121,16 +132,29 @@ fn item<T>(name: &str, read: impl FnOnce(&mut Vec<String>) -> Result<T, Exclusio
 fn broker_topics<'a>(root: &Value, topics: &[(&'a str, &Value)]) -> BTreeSet<&'a str> {
     let all: BTreeSet<_> = topics.iter().map(|(name, _)| *name).collect();
     let mut own = BTreeSet::new();
-    if !all.iter().any(|name| is_reserved(names::topic(name))) {
+    if !all.iter().any(|name| BUILT_IN_TOPICS.contains(name) || is_reserved(names::topic(name))) {
         return own;
     }
-    for &(name, value) in topics {
+    // The cluster's topic is a template with 16 queues. Since RocketMQ 4.6, a reply topic identifies it.
+    let (mut candidates, mut has_reply) = (Vec::new(), false);
+    for &(name, value) in topics.iter().filter(|(name, _)| !BUILT_IN_TOPICS.contains(name)) {
         let number = |key| Fields::new(root, value).ok()?.number::<u32>(key).ok()?;
+        if number("perm").is_none_or(|perm| perm & INHERIT == 0) {
+            continue;
+        }
         let reply = all.get(format!("{name}_REPLY_TOPIC").as_str());
-        let is_template = number("perm").is_some_and(|perm| perm & INHERIT != 0);
-        if is_template && (reply.is_some() || number("writeQueueNums") == Some(1)) {
+        has_reply |= reply.is_some();
+        if reply.is_some() || number("writeQueueNums") == Some(1) || name == "DefaultCluster" {
             own.extend(reply.copied().into_iter().chain([name]));
         }
+        if number("writeQueueNums") == Some(DEFAULT_QUEUES.write) {
+            candidates.push(name);
+        }
+    }
+    if !has_reply {
+        // Importing the cluster's topic does less harm than skipping an application's.
+        let is_only = candidates.len() == 1;
+        own.extend(candidates.into_iter().filter(|name| is_only || name.to_lowercase().contains("cluster")));
     }
     own
 }
@@ -147,7 +171,7 @@ fn topic(
 ) -> Result<Topic, Exclusion> {
     // Clients send to the trace topic themselves.
     let is_internal = (name.starts_with("RMQ_SYS_") && name != names::TRACE_TOPIC) || name == PROXY_TOPIC;
-    if is_internal || is_reserved(names::topic(name)) {
+    if is_internal || BUILT_IN_TOPICS.contains(&name) || is_reserved(names::topic(name)) {
         return Err(Exclusion::Skipped("a system topic".to_owned()));
     }
     check_name(name, "topicName", &mut fields)?;
@@ -263,5 +287,35 @@ fn note_unsupported(key: &str, value: &Value, notes: &mut Vec<String>) {
     };
     if !FIXED.iter().any(is_default) && !UNUSED.iter().any(|name| name.eq_ignore_ascii_case(key)) {
         notes.push(format!("{key} = {} is not supported", shown(value)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the topics that are imported from a broker's file with these further topics, permissions and queue counts.
+    fn imported(further: &[(&str, u32, u32)]) -> Vec<String> {
+        let common =
+            [("SELF_TEST_TOPIC", 6, 1), ("BenchmarkTest", 6, 1_024), ("TBW102", 7, 8), ("broker-a", 7, 1)];
+        let entry = |&(name, perm, queues): &(&str, u32, u32)| {
+            (name.to_owned(), json!({ "perm": perm, "readQueueNums": queues, "writeQueueNums": queues }))
+        };
+        let table: serde_json::Map<_, _> = common.iter().chain(further).map(entry).collect();
+        let topics = read(&json!({ "topicConfigTable": table })).expect("valid").topics;
+        topics.into_iter().filter(|topic| topic.definition.is_ok()).map(|topic| topic.name.1).collect()
+    }
+
+    #[test]
+    fn own_topics_of_a_broker_are_skipped_with_or_without_a_reply_topic() {
+        assert_eq!(imported(&[("DefaultCluster", 7, 16), ("orders", 6, 16)]), ["orders"]);
+        assert_eq!(imported(&[("prod", 7, 16), ("orders", 7, 8)]), ["orders"]);
+        assert_eq!(
+            imported(&[("DefaultCluster", 7, 16), ("mq-cluster", 7, 16), ("orders", 7, 16)]),
+            ["orders"]
+        );
+        assert_eq!(imported(&[("prod", 7, 16), ("prod_REPLY_TOPIC", 6, 1), ("orders", 7, 16)]), ["orders"]);
     }
 }

@@ -1,0 +1,104 @@
+//! The settings in effect: this node's own, overridden by those that a broker group stores.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+
+use super::{BrokerGroup, Groups};
+use crate::config::Config;
+use crate::model::{Error, ErrorCode};
+use crate::state::{READ, WRITE};
+
+/// TOML values by dotted key.
+type Stored = BTreeMap<String, String>;
+
+/// Caches the result of applying stored settings, because requests need it and changes are rare.
+pub(crate) struct SettingsCache {
+    configured: Arc<Config>,
+    last: RwLock<(Stored, Arc<Config>)>,
+}
+
+impl SettingsCache {
+    pub(crate) fn new(config: &Config) -> Self {
+        let configured = Arc::new(config.clone());
+        Self { last: RwLock::new((Stored::new(), Arc::clone(&configured))), configured }
+    }
+
+    fn get(&self, stored: &Stored) -> Arc<Config> {
+        {
+            let last = self.last.read();
+            if last.0 == *stored {
+                return Arc::clone(&last.1);
+            }
+        }
+        let mut config = self.configured.with_stored(stored);
+        // The leader checked a change against its own file, and this node's may differ.
+        config.limits.invisible_ms_min = config.limits.invisible_ms_min.min(config.limits.invisible_ms_max);
+        let config = Arc::new(config);
+        *self.last.write() = (stored.clone(), Arc::clone(&config));
+        config
+    }
+
+    /// Returns the settings for a request that has no broker group yet. Each key comes from the first group that stores it.
+    pub(crate) fn of_node(&self, groups: &Groups) -> Arc<Config> {
+        let mut merged = Stored::new();
+        for group in groups.serving() {
+            group.with_stored_settings(|stored| {
+                for (key, value) in stored {
+                    merged.entry(key.clone()).or_insert_with(|| value.clone());
+                }
+            });
+        }
+        self.get(&merged)
+    }
+}
+
+impl BrokerGroup {
+    fn with_stored_settings<T>(&self, read: impl FnOnce(&Stored) -> T) -> T {
+        match self.open() {
+            Ok(open) => read(open.view.shared().retained.read().settings.values()),
+            Err(_) => read(&Stored::new()),
+        }
+    }
+
+    /// Returns the settings that were changed at run time, as far as this member has applied them.
+    pub(crate) fn stored_settings(&self) -> Stored {
+        self.with_stored_settings(Stored::clone)
+    }
+
+    /// Returns the settings in effect for this member.
+    pub(crate) fn settings(&self) -> Arc<Config> {
+        self.with_stored_settings(|stored| self.settings.get(stored))
+    }
+
+    /// Returns this node's settings without the stored ones.
+    pub(crate) fn configured_settings(&self) -> &Config {
+        &self.settings.configured
+    }
+
+    /// Returns the mask for the permission of each topic.
+    pub(crate) fn permission(&self) -> u32 {
+        self.settings().permission
+    }
+
+    /// Fails unless the broker group's permission allows consumption.
+    pub(crate) fn require_readable(&self) -> Result<(), Error> {
+        self.require_permission(READ, "readable")
+    }
+
+    /// Fails unless the broker group's permission allows sends.
+    pub(crate) fn require_writable(&self) -> Result<(), Error> {
+        self.require_permission(WRITE, "writable")
+    }
+
+    fn require_permission(&self, bit: u32, access: &str) -> Result<(), Error> {
+        match self.permission() {
+            permission if permission & bit != 0 => Ok(()),
+            permission => Err(Error::new(
+                ErrorCode::Forbidden,
+                format!("broker group {:?} is not {access}: its permission is {permission}", self.name),
+            )),
+        }
+    }
+}
