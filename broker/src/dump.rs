@@ -3,8 +3,8 @@
 use mq_protocol::cluster::{
     AckCommand, ChangeInvisibleCommand, CheckTransactionCommand, ClientGoneCommand, CommitOffsetCommand,
     DeliverCommand, DigestMarkCommand, EndTransactionCommand, FeatureLevelCommand, ProducerCommand,
-    RecallCommand, RetentionCommand, SettingsCommand, SkippingCommitCommand, SubscriptionCommand,
-    SubscriptionGroupCommand, TimeCommand, TopicCommand,
+    RecallCommand, RequestModeCommand, RetentionCommand, SettingsCommand, SkippingCommitCommand,
+    SubscriptionCommand, SubscriptionGroupCommand, TimeCommand, TopicCommand,
 };
 use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
@@ -110,6 +110,7 @@ fn command_text(kind: u8, item: &ItemView) -> Option<String> {
         command::SUBSCRIPTION_GROUP => text::<SubscriptionGroupCommand>(item),
         command::SUBSCRIPTION => text::<SubscriptionCommand>(item),
         command::SKIPPING_COMMIT => text::<SkippingCommitCommand>(item),
+        command::REQUEST_MODE => text::<RequestModeCommand>(item),
         command::PRODUCER => text::<ProducerCommand>(item),
         command::RETENTION => text::<RetentionCommand>(item),
         command::SETTINGS => text::<SettingsCommand>(item),

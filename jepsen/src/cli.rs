@@ -280,7 +280,7 @@ pub(crate) struct Test {
     /// Workloads to run together on one cluster
     #[arg(long, value_enum, value_delimiter = ',', required = true)]
     pub(crate) workload: Vec<run::Workload>,
-    /// Protocol of the producers
+    /// Protocol of the producers, and of the consumers in queue, fifo and dlq
     #[arg(long, value_enum, default_value = "grpc")]
     pub(crate) protocol: run::Protocol,
     /// Operator actions, which take turns with the faults

@@ -61,6 +61,8 @@ pub const FEATURE_LEVEL: u8 = 31;
 pub const TIME: u8 = 32;
 /// `SettingsCommand` of `settings.proto`: stores or removes settings of the broker group.
 pub const SETTINGS: u8 = 33;
+/// `RequestModeCommand` of `consumer_command.proto`: sets whether remoting consumers pop or pull a topic.
+pub const REQUEST_MODE: u8 = 34;
 
 /// Current body version of every kind.
 pub const VERSION: u16 = 1;
@@ -76,6 +78,7 @@ pub fn required_level(kind: u8, version: u16) -> Option<u32> {
         (RESET_OFFSET | QUEUE_LOCK | CONSUMER_MEMBER..=PULL_COMMIT, 1) => Some(feature_level::REMOTING),
         (SETTINGS, 1) => Some(feature_level::RUNTIME_SETTINGS),
         (SUBSCRIPTION | SKIPPING_COMMIT, 1) => Some(feature_level::SUBSCRIPTIONS),
+        (REQUEST_MODE, 1) => Some(feature_level::REMOTING_POP),
         _ => None,
     }
 }
@@ -110,6 +113,7 @@ pub fn kind_name(kind: u8) -> &'static str {
         FEATURE_LEVEL => "feature_level",
         TIME => "time",
         SETTINGS => "settings",
+        REQUEST_MODE => "request_mode",
         _ => "unknown",
     }
 }
@@ -155,6 +159,7 @@ mod tests {
             (31, "feature_level"),
             (32, "time"),
             (33, "settings"),
+            (34, "request_mode"),
         ];
         for (number, name) in kinds {
             assert_eq!(kind_name(number), name);

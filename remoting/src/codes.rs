@@ -113,6 +113,10 @@ pub mod request {
         AUTH_GET_ACL = 3009;
         AUTH_LIST_ACL = 3010;
         POP_MESSAGE = 200_050;
+        ACK_MESSAGE = 200_051;
+        CHANGE_MESSAGE_INVISIBLETIME = 200_053;
+        NOTIFICATION = 200_054;
+        BATCH_ACK_MESSAGE = 200_151;
     }
 }
 
@@ -138,6 +142,8 @@ pub mod response {
     pub const CONSUMER_NOT_ONLINE: i32 = 206;
     pub const CONSUME_MSG_TIMEOUT: i32 = 207;
     pub const NO_MESSAGE: i32 = 208;
+    pub const POLLING_FULL: i32 = 209;
+    pub const POLLING_TIMEOUT: i32 = 210;
     pub const FLOW_CONTROL: i32 = 215;
     pub const ILLEGAL_OPERATION: i32 = 604;
 }

@@ -15,6 +15,10 @@ pub const FLAGS: u32 = FLAG_COMPRESSED | 7 << CODEC_SHIFT;
 /// Maximum size of an inflated body. A message of this size still fits in one frame.
 pub const INFLATED_MAX: usize = 15 << 20;
 
+/// The flags of a body that [`deflate`] has compressed.
+#[doc(hidden)]
+pub const ZLIB_FLAGS: u32 = FLAG_COMPRESSED | 3 << CODEC_SHIFT;
+
 const CODEC_SHIFT: u32 = 8;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
@@ -100,6 +104,14 @@ impl Codec {
         }
         Ok(inflated)
     }
+}
+
+/// Compresses a body with zlib, which every remoting client reads.
+#[doc(hidden)]
+pub fn deflate(body: &[u8]) -> io::Result<Vec<u8>> {
+    let mut deflated = Vec::new();
+    flate2::bufread::ZlibEncoder::new(body, flate2::Compression::default()).read_to_end(&mut deflated)?;
+    Ok(deflated)
 }
 
 #[cfg(test)]

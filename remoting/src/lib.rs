@@ -4,6 +4,8 @@
 //! untrusted and never panic.
 
 pub mod batch;
+#[doc(hidden)]
+pub mod batch_ack;
 mod client;
 pub mod codec;
 mod codes;

@@ -1,5 +1,6 @@
 //! The requirement of every request code. It is derived from the same fields that the handlers read.
 
+use mq_remoting::batch_ack::BatchAck;
 use mq_remoting::request::*;
 use mq_remoting::routes::AUTO_CREATE_TOPIC;
 use mq_remoting::{Frame, JSON_BODY_BYTES_MAX};
@@ -10,7 +11,7 @@ use crate::{Actions as A, Class, Requirement as R};
 
 pub(super) fn class(code: i32) -> Class {
     match code {
-        PULL_MESSAGE | LITE_PULL_MESSAGE => Class::Waiting,
+        PULL_MESSAGE | LITE_PULL_MESSAGE | POP_MESSAGE | NOTIFICATION => Class::Waiting,
         UPDATE_AND_CREATE_TOPIC
         | UPDATE_AND_CREATE_TOPIC_LIST
         | DELETE_TOPIC_IN_BROKER
@@ -18,6 +19,7 @@ pub(super) fn class(code: i32) -> Class {
         | UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
         | DELETE_SUBSCRIPTIONGROUP
         | INVOKE_BROKER_TO_RESET_OFFSET
+        | SET_MESSAGE_REQUEST_MODE
         | CLONE_GROUP_OFFSET
         | CONSUME_MESSAGE_DIRECTLY
         | DELETE_EXPIRED_COMMITLOG
@@ -82,7 +84,15 @@ impl<'a> Request<'a> {
             END_TRANSACTION => self.and_topics(R::USER, "topic", A::PUB),
             VIEW_MESSAGE_BY_ID => R::USER,
             CONSUMER_SEND_MSG_BACK => self.group("group", A::SUB),
-            PULL_MESSAGE | LITE_PULL_MESSAGE | POP_MESSAGE => self.both("consumerGroup", A::SUB),
+            PULL_MESSAGE
+            | LITE_PULL_MESSAGE
+            | POP_MESSAGE
+            | NOTIFICATION
+            | ACK_MESSAGE
+            | CHANGE_MESSAGE_INVISIBLETIME => self.both("consumerGroup", A::SUB),
+            BATCH_ACK_MESSAGE => BatchAck::decode(self.0).ok()?.acks.iter().fold(R::USER, |all, acks| {
+                all.group("", &acks.consumer_group, A::SUB).topic("", &acks.topic, A::SUB)
+            }),
             QUERY_CONSUMER_OFFSET => self.both("consumerGroup", A::DESCRIBE),
             UPDATE_CONSUMER_OFFSET => self.both("consumerGroup", A::SUB | A::UPDATE),
             QUERY_MESSAGE => self.topic(A::READ),
@@ -222,7 +232,7 @@ mod tests {
 
     #[test]
     fn every_code_has_a_rule() {
-        let body = r#"{"groupName":"g","topicConfigList":[],"groupConfigList":[]}"#;
+        let body = r#"{"groupName":"g","topicConfigList":[],"groupConfigList":[],"acks":[]}"#;
         let missing =
             ALL.iter().filter(|(code, _)| requirement(&Frame::request(*code).with_body(body)).is_none());
         assert_eq!(Vec::from_iter(missing), [&(0, ""); 0]);

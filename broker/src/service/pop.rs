@@ -2,6 +2,7 @@
 
 mod any_group;
 mod inflate;
+mod remoting;
 mod sources;
 
 use std::sync::Arc;
@@ -94,13 +95,7 @@ impl BrokerService {
             if request.watch {
                 return Err(InvalidRequest::BadRequest("only brokers can watch".into()).into());
             }
-            if request.attempt_id.len() > ATTEMPT_ID_MAX {
-                let text = format!(
-                    "attempt id has {} bytes, the limit is {ATTEMPT_ID_MAX}",
-                    request.attempt_id.len()
-                );
-                return Err(InvalidRequest::BadRequest(text).into());
-            }
+            check_attempt_id(&request.attempt_id)?;
             let client_type =
                 if request.auto_renew { ClientType::PushConsumer } else { ClientType::SimpleConsumer };
             let _permit = self.begin_poll(cx, client_type, group, TopicUse::new(topic, filter.clone()))?;
@@ -328,6 +323,14 @@ impl BrokerService {
             limit,
         })
     }
+}
+
+fn check_attempt_id(id: &str) -> Result<(), InvalidRequest> {
+    if id.len() > ATTEMPT_ID_MAX {
+        let text = format!("attempt id has {} bytes, the limit is {ATTEMPT_ID_MAX}", id.len());
+        return Err(InvalidRequest::BadRequest(text));
+    }
+    Ok(())
 }
 
 /// Limits a poll to `max`, and ends it in time for a deadline that is `left` away.

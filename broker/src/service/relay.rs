@@ -52,8 +52,7 @@ impl BrokerService {
 
     /// Runs `execute` if this node leads the broker group, and otherwise forwards the request.
     ///
-    /// A request is repeated after an unknown outcome, so `execute` must be idempotent. If it overwrites state, the
-    /// request also needs a [`TermFence`].
+    /// An idempotent request is repeated after an unknown outcome. If it overwrites state, it needs a [`TermFence`].
     pub(crate) async fn relay<R: Operation>(
         &self,
         cx: &RequestContext,
@@ -73,7 +72,8 @@ impl BrokerService {
             match attempt().await {
                 // The wait for a leader counts from the start of an attempt, and a long poll has used it up.
                 Err(error)
-                    if matches!(error.outcome, Outcome::NoLeader | Outcome::Unknown)
+                    if (error.outcome == Outcome::NoLeader
+                        || R::IDEMPOTENT && error.outcome == Outcome::Unknown)
                         && cx.forwarding == Forwarding::Allowed
                         && cx.fence == TermFence::Off
                         && Instant::now() < cx.respond_by() =>

@@ -294,7 +294,7 @@ impl BrokerService {
             deadline: attempt.cx.respond_by(),
         };
         let response = self.tasks.token().run_until_cancelled(consumer.read_queue(read, authorize)).await;
-        let response = response.ok_or(BrokerError::NotLeader { leader: None })??;
+        let mut response = response.ok_or(BrokerError::NotLeader { leader: None })??;
         if !is_current() {
             return Ok(unmoved(PullStatus::Read));
         }
@@ -302,6 +302,9 @@ impl BrokerService {
         if response.out_of_range {
             let next_offset = attempt.correct_offset(response.next_offset, range.0).await?;
             return Ok(Pulled { next_offset, ..unmoved(PullStatus::Moved) });
+        }
+        if let Some(key) = attempt.key.filter(|_| attempt.is_push) {
+            consumer.omit_popped(key, &mut response);
         }
         let GroupQueue { group, topic, .. } = &pull.source;
         if let Some(topic) =

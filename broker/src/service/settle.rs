@@ -128,6 +128,9 @@ impl BrokerService {
         leader: Leader<'_>,
         request: &SendBack<'_>,
     ) -> Result<()> {
+        if leader.group.open()?.consumer.dead_letter_popped(request, self.commit_by(cx)).await? {
+            return Ok(());
+        }
         leader.group.send_back(request, leader.term, self.commit_by(cx)).await?;
         Ok(())
     }

@@ -158,6 +158,7 @@ fn open_parts(
         deliveries: Arc::clone(&machine.deliveries),
         members: Arc::clone(&machine.members),
         redriven: Arc::clone(&machine.redriven),
+        request_modes: Arc::clone(&machine.request_modes),
         retained: Arc::clone(&machine.retained),
         arrivals: Arc::clone(&arrivals),
         digests: Arc::default(),

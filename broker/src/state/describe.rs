@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mq_protocol::cluster::SubscriptionCommand;
+use mq_protocol::cluster::{RequestModeCommand, SubscriptionCommand};
 use mq_store::dump::{Line, hex};
 use prost::Message;
 
@@ -11,8 +11,8 @@ use super::groups::GroupRecord;
 use super::keys::{
     CHECKS, CURSORS, DEDUP, DELAYED, EXPIRED, EXPIRED_TIMES, GROUPS, HALVES, IN_FLIGHT, LOCK_PREFIX,
     MEMBER_PREFIX, META, OUTCOME_TIMES, OUTCOMES, PINS, PRODUCER_RESULTS, PRODUCERS, QUEUE_RANGES, QUEUES,
-    REDRIVEN_PREFIX, RELOCATIONS, SEGMENTS, SKIP_COUNT_PREFIX, SKIP_RANGE_PREFIX, SKIPPED,
-    SUBSCRIPTION_PREFIX, TIMERS, TOPICS, UNPLACED,
+    REDRIVEN_PREFIX, RELOCATIONS, REQUEST_MODE_PREFIX, SEGMENTS, SKIP_COUNT_PREFIX, SKIP_RANGE_PREFIX,
+    SKIPPED, SUBSCRIPTION_PREFIX, TIMERS, TOPICS, UNPLACED,
 };
 use super::members::Member;
 use super::settings::SETTING_PREFIX;
@@ -170,6 +170,9 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
     }
     if let Some(record) = in_meta(SUBSCRIPTION_PREFIX).and_then(|_| SubscriptionCommand::decode(value).ok()) {
         return line.with("name", "subscription".to_owned()).with("record", format!("{record:?}"));
+    }
+    if let Some(record) = in_meta(REQUEST_MODE_PREFIX).and_then(|_| RequestModeCommand::decode(value).ok()) {
+        return line.with("name", "request_mode".to_owned()).with("record", format!("{record:?}"));
     }
     if let Some(key) = in_meta(SETTING_PREFIX) {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();

@@ -24,6 +24,7 @@
 //!                   "lock/", cursor key                       see `locks`
 //!                   "redriven/", queue key, offset u64        see `redrive`
 //!                   "subscription/", subscription key         SubscriptionCommand
+//!                   "request_mode/", group, incarnation, topic name   RequestModeCommand
 //!                   "group_deleted/", namespace%name          store time u64
 //!                   "skip_count/", subscription key           by reset u64, by restore u64
 //!                   "skip_range/", cursor key, offset u64     end u64, by restore u8
@@ -122,6 +123,7 @@ pub(crate) const MEMBER_PREFIX: &[u8] = b"member/";
 pub(crate) const LOCK_PREFIX: &[u8] = b"lock/";
 pub(crate) const REDRIVEN_PREFIX: &[u8] = b"redriven/";
 pub(crate) const SUBSCRIPTION_PREFIX: &[u8] = b"subscription/";
+pub(crate) const REQUEST_MODE_PREFIX: &[u8] = b"request_mode/";
 pub(crate) const GROUP_DELETED_PREFIX: &[u8] = b"group_deleted/";
 pub(crate) const SKIP_COUNT_PREFIX: &[u8] = b"skip_count/";
 pub(crate) const SKIP_RANGE_PREFIX: &[u8] = b"skip_range/";

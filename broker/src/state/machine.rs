@@ -42,6 +42,7 @@ use super::pointers::{MAX_OUTCOMES, NO_OFFSET, OUTCOME_FAMILIES, TIMER_FAMILIES}
 use super::producers::{MAX_PRODUCERS, Producers, SequenceCheck};
 use super::queue_ranges::{self, SegmentQueueRanges};
 use super::redrive::Redriven;
+use super::request_modes::RequestModes;
 use super::retention::{LogFloor, Retained};
 use super::schedule::Schedule;
 use super::topics::Topics;
@@ -116,6 +117,7 @@ pub(crate) struct Machine {
     pub deliveries: Arc<Mutex<Deliveries>>,
     pub members: Arc<RwLock<Members>>,
     pub redriven: Arc<RwLock<Redriven>>,
+    pub request_modes: Arc<RwLock<RequestModes>>,
 }
 
 impl Machine {
@@ -146,6 +148,7 @@ impl Machine {
             deliveries: Arc::new(Mutex::new(Deliveries::load(state)?)),
             members: Arc::new(RwLock::new(Members::load(state)?)),
             redriven: Arc::new(RwLock::new(Redriven::load(state)?)),
+            request_modes: Arc::new(RwLock::new(RequestModes::load(state)?)),
         })
     }
 
@@ -319,6 +322,7 @@ impl Machine {
             command::SUBSCRIPTION_GROUP => decoded(item, |command| self.group(&command, head, batch)),
             command::CONSUMER_MEMBER => decoded(item, |command| self.consumer_member(command, head, batch)),
             command::QUEUE_LOCK => decoded(item, |command| self.queue_lock(command, head, batch)),
+            command::REQUEST_MODE => decoded(item, |command| self.request_mode(&command, batch)),
             command::PRODUCER => decoded(item, |command| self.producer(command, batch)),
             command::DIGEST_MARK => decoded(item, |command: DigestMarkCommand| {
                 effects.marks.push(command);

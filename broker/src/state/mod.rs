@@ -25,6 +25,7 @@ mod producers;
 mod queue_ranges;
 mod records;
 pub(crate) mod redrive;
+pub(crate) mod request_modes;
 mod retention;
 pub(crate) mod schedule;
 pub(crate) mod send_back;

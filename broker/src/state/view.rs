@@ -22,6 +22,7 @@ use super::members::{Member, Members};
 use super::pins::{RecordPin, is_pinned_below, pins_between};
 use super::records::RecordReader;
 use super::redrive::Redriven;
+use super::request_modes::RequestModes;
 use super::retention::{LogFloor, Retained, SealedSegment};
 use super::schedule::ScheduleView;
 
@@ -45,6 +46,7 @@ pub(crate) struct Shared {
     pub deliveries: Arc<Mutex<Deliveries>>,
     pub members: Arc<RwLock<Members>>,
     pub redriven: Arc<RwLock<Redriven>>,
+    pub request_modes: Arc<RwLock<RequestModes>>,
     pub retained: Arc<RwLock<Retained>>,
     pub arrivals: Arc<Arrivals>,
     pub digests: Arc<Digests>,

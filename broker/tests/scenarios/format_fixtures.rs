@@ -11,6 +11,7 @@ mod level_3;
 mod level_4;
 mod level_7;
 mod level_8;
+mod level_9;
 mod pending;
 mod phase;
 mod topics;
@@ -29,6 +30,7 @@ use mq_runtime::shutdown::Shutdown;
 use mq_store::Backend;
 use serde::{Deserialize, Serialize};
 
+use crate::remoting::popping::set_mode;
 use crate::remoting::support as remoting;
 use crate::support::{cluster, deps, test_permit};
 use archive::{CLUSTER, Digests, NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, connect, wait_for};
@@ -116,9 +118,14 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
 async fn check(level: u32, deleted: &[&str]) {
     let _permit = test_permit().await;
     let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, SERVER);
-    let added = [(4, REMOTING_KINDS), (7, &["settings"]), (8, &["subscription", "skipping_commit"])]
-        .into_iter()
-        .filter(|(since, _)| level >= *since);
+    let added = [
+        (4, REMOTING_KINDS),
+        (7, &["settings"]),
+        (8, &["subscription", "skipping_commit"]),
+        (9, &["request_mode"]),
+    ]
+    .into_iter()
+    .filter(|(since, _)| level >= *since);
     let kinds: Vec<_> = KINDS.iter().chain(added.flat_map(|(_, kinds)| kinds)).copied().collect();
     archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, &kinds);
     let config = config(dir.path());
@@ -148,6 +155,9 @@ async fn check(level: u32, deleted: &[&str]) {
         }
         if level >= 8 {
             level_8::check(&phase).await;
+        }
+        if level >= 9 {
+            level_9::check(&phase).await;
         }
     }
     broker.stop().await;
@@ -218,6 +228,25 @@ async fn level_7_queues_and_index_are_rebuilt_from_the_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_8_state_is_preserved() {
     check(8, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn level_9_state_is_preserved() {
+    check(9, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pop_mode_is_rejected_below_level_9() {
+    let _permit = test_permit().await;
+    let (dir, Manifest { stopped_at_ms, .. }) = archive::extract(8, SERVER);
+    let config = config(dir.path());
+    let clock = FixtureClock { origin_ms: stopped_at_ms, started: Instant::now(), skipped_ms: 0.into() };
+    let broker = start(&config, 8, &Arc::new(clock)).await;
+    let mut client = remoting::connect(&config).await;
+    remoting::ok(&mut client, set_mode("tail-stopped", "t", "PULL", 0)).await;
+    let response = client.call(set_mode("tail-stopped", "t", "POP", 0)).await.expect("a response");
+    assert!(response.code != 0 && response.remark.contains("feature-level raise"), "{response:?}");
+    broker.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

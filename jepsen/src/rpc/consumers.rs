@@ -133,6 +133,9 @@ impl Session {
 
     /// Makes a delivery visible again at once.
     pub async fn nack(&mut self, group: &str, message: &ReceivedMessage) -> Result<(), RequestError> {
+        if let Some(consumer) = self.consumer_of(message) {
+            return consumer.settle(group, &message.handle, Some(Duration::ZERO)).await;
+        }
         let request = self.request(v2::ChangeInvisibleDurationRequest {
             group: Some(resource(group)),
             topic: Some(self.topic()),

@@ -113,6 +113,7 @@ pub struct Session {
     pub(crate) client: MessagingServiceClient<Channel>,
     client_id: AsciiMetadataValue,
     remoting: Option<Arc<wire::producer::Producer>>,
+    pop: Option<Arc<wire::pop::PopConsumer>>,
     target: Target,
 }
 
@@ -121,13 +122,20 @@ impl Session {
     pub async fn connect(address: &str, client_id: &str, target: &Target) -> Result<Self, RequestError> {
         let channel = target.connectors.user.connect(address).await?;
         let remoting = wire::producer::Producer::new(address, client_id, target).map(Arc::new);
+        let pop = wire::pop::PopConsumer::new(address, client_id, target).map(Arc::new);
         let client_id = client_id.parse().map_err(|_| RequestError::connect("client id is not ASCII"))?;
-        Ok(Self { client: MessagingServiceClient::new(channel), client_id, remoting, target: target.clone() })
+        Ok(Self {
+            client: MessagingServiceClient::new(channel),
+            client_id,
+            remoting,
+            pop,
+            target: target.clone(),
+        })
     }
 
     /// Returns a session for another topic on the same connection.
     pub(crate) fn with_target(&self, target: Target) -> Self {
-        Self { target, remoting: None, ..self.clone() }
+        Self { target, remoting: None, pop: None, ..self.clone() }
     }
 
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
@@ -186,6 +194,28 @@ impl Session {
         }
     }
 
+    /// Like [`Self::receive_attempt`], over the protocol that the run gives this client.
+    pub(crate) async fn receive_or_pop(
+        &mut self,
+        group: &str,
+        broker_group: &str,
+        batch: u32,
+        invisible: Duration,
+        attempt_id: Option<&str>,
+    ) -> Result<ReceiveResponse, RequestError> {
+        if let Some(consumer) = self.pop.as_ref().filter(|consumer| consumer.pops)
+            && let Some(response) = consumer.pop((group, broker_group), batch, invisible, attempt_id).await?
+        {
+            return Ok(response);
+        }
+        self.receive_attempt(group, broker_group, batch, invisible, attempt_id).await
+    }
+
+    /// Returns the remoting consumer if the message was popped by one.
+    fn consumer_of(&self, message: &ReceivedMessage) -> Option<&wire::pop::PopConsumer> {
+        self.pop.as_deref().filter(|_| wire::pop::is_handle(&message.handle))
+    }
+
     async fn read_stream(
         &mut self,
         request: Request<ReceiveMessageRequest>,
@@ -218,6 +248,9 @@ impl Session {
 
     /// Acknowledges a delivery.
     pub async fn ack(&mut self, group: &str, message: &ReceivedMessage) -> Result<(), RequestError> {
+        if let Some(consumer) = self.consumer_of(message) {
+            return consumer.settle(group, &message.handle, None).await;
+        }
         let entry = AckMessageEntry {
             message_id: message.message_id.clone(),
             receipt_handle: message.handle.clone(),

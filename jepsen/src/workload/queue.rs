@@ -17,6 +17,7 @@ use crate::generator::{Pacer, ProcessNumber};
 use crate::history::Recorder;
 use crate::history::consumers::{ConsumerOp, Nack, Repeat};
 use crate::history::record::{Ack, Delivery, Kind, Payload, Process, Receive};
+use crate::rpc::wire::pop;
 use crate::rpc::{Outgoing, ReceivedMessage, RequestError, Session, Target};
 
 /// Mean number of message groups per broker group. All senders share them.
@@ -256,7 +257,7 @@ impl Worker {
         };
         let process = self.begin(op(&[], false), node);
         let result = match self.session(node).await {
-            Ok(session) => session.receive_attempt(&name, broker_group, 16, invisible, attempt_id).await,
+            Ok(session) => session.receive_or_pop(&name, broker_group, 16, invisible, attempt_id).await,
             Err(error) => Err(error),
         };
         match result {
@@ -331,6 +332,10 @@ impl Worker {
             for message in messages {
                 let percent = if draining { 0 } else { self.client.random.random_range(0..100) };
                 match self.shared.plan.variant.react(group, &message.delivery, percent) {
+                    // A send-back does not name its delivery, so a late one would end another consumer's.
+                    Reaction::Forward if pop::is_handle(&message.handle) => {
+                        self.settle(group, &message, Reaction::Nack).await
+                    }
                     reaction @ (Reaction::Ack | Reaction::Nack) => {
                         self.settle(group, &message, reaction).await
                     }

@@ -32,6 +32,7 @@ use Need::{AnyUser, Node, Rules, Super, Unserved};
 
 const PUBLISH: Need = Rules("Pub Topic:orders");
 const CONSUME: Need = Rules("Sub Topic:orders, Sub Group:readers");
+const RECEIVE: Need = Rules("Sub Topic:orders, Sub Group:receivers");
 const JOIN: Need = Rules("Sub Group:readers");
 const ROUTE: Need = Rules("Pub|Sub|Get Topic:orders");
 const READ: Need = Rules("Sub|Get Topic:orders");
@@ -71,7 +72,7 @@ fn rocketmq_rpcs() -> Rows {
         (PUBLISH, send_normal("orders")),
         (CONSUME, messaging("QueryAssignment", message!(v2::QueryAssignmentRequest { topic: topic(), group: group() }))),
         // A group cannot receive from a topic that it also pulls.
-        (Rules("Sub Topic:orders, Sub Group:receivers"), receive("receivers", "orders", 0)),
+        (RECEIVE, receive("receivers", "orders", 0)),
         (CONSUME, ack("readers", "orders", "handle")),
         (CONSUME, dead_letter("readers", "orders", "handle")),
         (CONSUME, change_invisible("readers", "orders", "handle")),
@@ -195,6 +196,12 @@ fn client_codes(offset: u64) -> Rows {
         (JOIN, pull(PULL_MESSAGE, "readers", "%RETRY%readers")),
         (CONSUME, pull(LITE_PULL_MESSAGE, "readers", "orders")),
         (CONSUME, remoting(CONSUMER_SEND_MSG_BACK, "group=readers originTopic=orders delayLevel=18").with("offset", offset)),
+        // A group cannot pop a topic that it also pulls.
+        (RECEIVE, of_queue(POP_MESSAGE, "consumerGroup=receivers maxMsgNums=1 invisibleTime=60000 pollTime=0 initMode=0")),
+        (RECEIVE, of_queue(NOTIFICATION, "consumerGroup=receivers pollTime=0")),
+        (CONSUME, of_queue(ACK_MESSAGE, "consumerGroup=readers offset=0 extraInfo=handle")),
+        (CONSUME, of_queue(CHANGE_MESSAGE_INVISIBLETIME, "consumerGroup=readers offset=0 extraInfo=handle invisibleTime=1")),
+        (CONSUME, with_json(BATCH_ACK_MESSAGE, json!({ "acks": [{ "c": "readers", "t": "orders", "q": 0, "rq": 0, "so": 0, "b": "AQ==" }] }))),
         (READ_OFFSET, of_queue(QUERY_CONSUMER_OFFSET, "consumerGroup=readers")),
         (COMMIT, of_queue(UPDATE_CONSUMER_OFFSET, "consumerGroup=readers commitOffset=1")),
         // RocketMQ demands Get, but its consumers send these to find where to start.
@@ -303,7 +310,6 @@ fn other_codes() -> Rows {
         PUSH_REPLY_MESSAGE_TO_CLIENT,
         GET_ALL_CONSUMER_OFFSET, GET_ALL_DELAY_OFFSET, REGISTER_BROKER,
         UNREGISTER_BROKER, REGISTER_TOPIC_IN_NAMESRV, QUERY_CORRECTION_OFFSET, QUERY_CONSUME_QUEUE, RESUME_CHECK_HALF_MESSAGE,
-        POP_MESSAGE,
     ];
     rows.extend(unserved.map(|code| (Unserved, remoting(code, "topic=orders consumerGroup=readers"))));
     rows

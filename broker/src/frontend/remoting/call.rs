@@ -15,7 +15,7 @@ use crate::service::wire::{Operation, Peer};
 use crate::service::{AdminService, BrokerService, Leader};
 
 /// A frame with a body of this size fits with any valid header. The connection rejects a larger header.
-const FITTING_BODY_BYTES: usize = codec::FRAME_MAX - codec::HEADER_MAX - 2 * codec::PREFIX_LEN;
+pub(super) const FITTING_BODY_BYTES: usize = codec::FRAME_MAX - codec::HEADER_MAX - 2 * codec::PREFIX_LEN;
 
 /// A request, with everything that its handler needs.
 #[derive(Clone)]
@@ -65,7 +65,8 @@ impl Call {
         self.service().authorize_topic(&self.cx, operation, (&topic.namespace, &topic.name), actions)
     }
 
-    /// Executes the request on the leader, waiting through an election. It may be executed more than once.
+    /// Executes the request on the leader, waiting through an election. It may be executed more than once,
+    /// unless it has [`Fence::Once`].
     pub(super) async fn on_leader(&self) -> Result<Frame> {
         let fenced = (spec(self.request.code).fence == Fence::Term)
             .then(|| RequestContext { fence: TermFence::On, ..self.cx.clone() });
@@ -75,9 +76,14 @@ impl Call {
     /// Takes the request to the leader with the context `cx`. The handler's own context has no fence, because it may be
     /// used with other broker groups.
     pub(super) async fn relay(&self, cx: &RequestContext) -> model::Result<Frame> {
-        self.service()
-            .relay(cx, self.broker_group(), self, |call, leader| Box::pin(call.respond(leader)))
-            .await
+        let (service, broker_group) = (self.service(), self.broker_group());
+        if spec(self.request.code).fence == Fence::Once {
+            let once = Once(self.clone());
+            return service
+                .relay(cx, broker_group, &once, |once, leader| Box::pin(once.0.respond(leader)))
+                .await;
+        }
+        service.relay(cx, broker_group, self, |call, leader| Box::pin(call.respond(leader))).await
     }
 
     async fn respond(&self, leader: Leader<'_>) -> model::Result<Frame> {
@@ -105,6 +111,19 @@ impl Operation for Call {
         let request = RemotingRequest { broker_group, frame, address, store_host: store_host.to_string() };
         let malformed = |error: codec::CodecError| Frame::error(response::SYSTEM_ERROR, error.to_string());
         Ok(request.send(peer).await?.map(|response| codec::decode(response).unwrap_or_else(malformed)))
+    }
+}
+
+/// A request that is not idempotent.
+#[derive(Clone)]
+struct Once(Call);
+
+impl Operation for Once {
+    type Response = Frame;
+    const NAME: &'static str = Call::NAME;
+
+    async fn send(&self, peer: Peer) -> tonic::Result<model::Result<Frame>> {
+        self.0.send(peer).await
     }
 }
 

@@ -9,10 +9,11 @@ use mq_protocol::names;
 use mq_remoting::{Frame, Rejection, response};
 use serde_json::json;
 
-use self::bodies::{AssignmentQuery, ClientCheck, RequestMode, parse, quote};
+use self::bodies::{AssignmentQuery, ClientCheck, parse, quote};
 use super::requests::{Role, spec};
 use super::{Call, Leader, Result};
-use crate::service::data::MemberId;
+use crate::model::resource;
+use crate::service::data::{MemberId, RequestMode};
 use crate::service::members::Strategy;
 use crate::service::sessions::Session;
 use crate::service::validate;
@@ -101,8 +102,8 @@ pub(super) async fn check_filter(call: &Call, _: Leader<'_>) -> Result<Frame> {
 pub(super) async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let query: AssignmentQuery = parse(&call.request)?;
     names::topic(&query.topic)?;
-    let (members, strategy) = if bodies::is_broadcasting(query.message_model.as_ref())? {
-        (vec![query.client_id.clone()], Strategy::Ranges)
+    let (members, strategy, mode) = if bodies::is_broadcasting(query.message_model.as_ref())? {
+        (vec![query.client_id.clone()], Strategy::Ranges, RequestMode::Pull)
     } else {
         let strategy = match query.strategy_name.as_deref() {
             Some("AVG") | None => Strategy::Ranges,
@@ -115,27 +116,42 @@ pub(super) async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame>
                 return Err(Rejection::invalid(text).into());
             }
         };
-        (call.service().consumer_ids(leader, &query.consumer_group).await?, strategy)
+        let members = call.service().consumer_ids(leader, &query.consumer_group).await?;
+        (members, strategy, call.service().request_mode(leader, &query.consumer_group, &query.topic)?)
     };
     if members.is_empty() {
         // Without a list, the client keeps its queues and asks again.
         return Ok(Frame::ok().with_json(&json!({})));
     }
-    let queues = call.service().assign_queues(&query.topic, &query.client_id, &members, strategy)?;
+    let queues = call.service().assign_queues(&query.topic, &query.client_id, &members, (strategy, mode))?;
+    let mode = if mode == RequestMode::Pull { "PULL" } else { "POP" };
     let assignments = queues.into_iter().map(|(broker_group, queue)| {
-        json!({ "messageQueue": { "topic": query.topic, "brokerName": broker_group, "queueId": queue }, "mode": "PULL" })
+        let queue = queue.map_or(-1, i64::from);
+        json!({ "messageQueue": { "topic": query.topic, "brokerName": broker_group, "queueId": queue }, "mode": mode })
     });
     Ok(Frame::ok().with_json(&json!({ "messageQueueAssignments": assignments.collect::<Vec<_>>() })))
 }
 
-pub(super) async fn set_request_mode(call: &Call, _: Leader<'_>) -> Result<Frame> {
-    let RequestMode { mode } = parse(&call.request)?;
-    if mode == "PULL" {
-        return Ok(Frame::ok());
-    }
-    let text = format!(
-        "request mode {} is not supported: remoting consumers use PULL, and POP needs a gRPC client",
-        quote(&mode)
-    );
-    Err(Rejection::invalid(text).into())
+pub(super) async fn set_request_mode(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let bodies::RequestMode { topic, consumer_group, mode, pop_share_queue_num } = parse(&call.request)?;
+    let is_retry_topic = topic.starts_with(names::RETRY_PREFIX);
+    let mode = match mode.as_deref() {
+        None | Some("PULL") if is_retry_topic => return Ok(Frame::ok()),
+        None | Some("PULL") => RequestMode::Pull,
+        Some("POP") if is_retry_topic => {
+            let text = format!("retry topic {} is always pulled", quote(&topic));
+            return Err(Rejection::new(response::NO_PERMISSION, text).into());
+        }
+        Some("POP") => {
+            RequestMode::Pop { shared_members: pop_share_queue_num.unwrap_or(0).max(0).cast_unsigned() }
+        }
+        Some(other) => {
+            return Err(
+                Rejection::invalid(format!("request mode {} is neither PULL nor POP", quote(other))).into()
+            );
+        }
+    };
+    let (group, topic) = (resource("", &consumer_group), resource("", &topic));
+    call.service().set_request_mode(leader, (&group, &topic), mode).await?;
+    Ok(Frame::ok())
 }

@@ -3,6 +3,7 @@
 //! A port serves one broker group, because most requests do not name theirs. Any node accepts any request: it handles
 //! what concerns the connection in [`receive`], and the leader does the rest in [`execute`]. [`requests`] describes each.
 
+mod ack;
 mod admin;
 mod call;
 mod connection;
@@ -11,6 +12,7 @@ mod members;
 mod names;
 mod offsets;
 mod order;
+mod pop;
 mod pull;
 mod push;
 mod record;

@@ -26,12 +26,30 @@ pub(super) async fn encode_readable(
     call: &Call,
     buffer: &mut Vec<u8>,
 ) -> Result<()> {
+    encode_within(delivery, topic, call, usize::MAX, buffer).await
+}
+
+/// Like [`encode_readable`], but converts a body to zlib if inflation would grow the buffer beyond `inflated_max`.
+pub(super) async fn encode_within(
+    delivery: &Delivery,
+    topic: &str,
+    call: &Call,
+    inflated_max: usize,
+    buffer: &mut Vec<u8>,
+) -> Result<()> {
     call.service().authorize_record(&call.cx, topic, &delivery.record)?;
     let mut record = Record::parse(&delivery.record).map_err(BrokerError::malformed_record)?;
-    let inflated;
+    let mut body;
     if let Some(codec) = Reader::of(&call.request).unreadable(record.system_flag) {
-        inflated = call.service().inflate(codec, delivery.record.slice_ref(record.body)).await;
-        (record.body, record.system_flag) = (&inflated, record.system_flag & !compression::FLAGS);
+        body = call.service().inflate(codec, delivery.record.slice_ref(record.body)).await;
+        record.system_flag &= !compression::FLAGS;
+        if buffer.len() + body.len() > inflated_max {
+            let failed =
+                |error| BrokerError::Internal { detail: format!("failed to compress a body: {error}") };
+            body = call.service().deflate(body).await.map_err(failed)?;
+            record.system_flag |= compression::ZLIB_FLAGS;
+        }
+        record.body = &body;
     }
     record.topic = topic;
     let encoded = rewrite(record, delivery, call.store_host(), &call.service().config.cluster);

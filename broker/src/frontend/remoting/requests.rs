@@ -8,7 +8,7 @@ use mq_remoting::{Frame, routes};
 
 use super::admin::{self, acl, clients, groups, messages, progress, settings, statistics, topics};
 use super::members::{self, heartbeat, locks};
-use super::{Call, Result, offsets, pull, reply, retry, send, transaction};
+use super::{Call, Result, ack, offsets, pop, pull, reply, retry, send, transaction};
 use crate::service::sessions::Session;
 use crate::service::{Leader, Replica};
 
@@ -52,6 +52,8 @@ pub(super) enum Fence {
     Off,
     /// A late copy of the request would undo those that followed it, so it takes effect in one term only.
     Term,
+    /// Each execution takes other messages, so the request is not repeated after an unknown outcome.
+    Once,
 }
 
 /// What a request shows its connection to be used for.
@@ -73,7 +75,7 @@ pub(super) enum OnError {
 
 type Handling<'a> = BoxFuture<'a, Result<Frame>>;
 type Receive = for<'a> fn(&'a Call, &'a Session) -> Handling<'a>;
-/// Must be idempotent, because a request is repeated after an unknown outcome.
+/// Must be idempotent unless it has [`Fence::Once`], because a request is repeated after an unknown outcome.
 type Execute = for<'a> fn(&'a Call, Leader<'a>) -> Handling<'a>;
 
 pub(super) enum Handler {
@@ -139,6 +141,12 @@ requests! {
     GET_EARLIEST_MSG_STORETIME => "other", Client, Free, Off, Any, Respond, OnLeader(offsets::earliest_store_time);
     INVOKE_BROKER_TO_RESET_OFFSET => "other", Admin, Free, Term, Any, Respond, OnLeader(offsets::reset);
 
+    POP_MESSAGE => "pop_message", Poll, Free, Once, Any, Respond, Both(pop::receive, pop::execute);
+    NOTIFICATION => "notification", Poll, Free, Off, Any, Respond, Both(pop::receive_watch, pop::watch);
+    ACK_MESSAGE => "ack_message", Client, Free, Off, Any, Respond, OnLeader(ack::one);
+    BATCH_ACK_MESSAGE => "batch_ack_message", Client, Free, Off, Any, Respond, OnLeader(ack::batch);
+    CHANGE_MESSAGE_INVISIBLETIME => "change_message_invisibletime", Client, Free, Off, Any, Respond, OnLeader(ack::change_invisible);
+
     HEART_BEAT => "heart_beat", Client, Free, Off, Any, Respond, Both(heartbeat::receive, heartbeat::execute);
     UNREGISTER_CLIENT => "other", Client, Serial, Off, Any, Respond, Both(members::leave, members::unregister);
     GET_CONSUMER_LIST_BY_GROUP => "get_consumer_list_by_group", Client, Free, Off, Consumer, Silent, OnLeader(members::consumer_list);
@@ -146,7 +154,7 @@ requests! {
     UNLOCK_BATCH_MQ => "other", Client, Serial, Off, Any, Respond, OnLeader(locks::unlock);
     CHECK_CLIENT_CONFIG => "other", Client, Free, Off, Any, Respond, OnLeader(members::check_filter);
     QUERY_ASSIGNMENT => "other", Client, Free, Off, Any, Respond, OnLeader(members::assignment);
-    SET_MESSAGE_REQUEST_MODE => "other", Admin, Free, Off, Any, Respond, OnLeader(members::set_request_mode);
+    SET_MESSAGE_REQUEST_MODE => "other", Admin, Free, Term, Any, Respond, OnLeader(members::set_request_mode);
 
     UPDATE_AND_CREATE_TOPIC => "other", Admin, Free, Term, Any, Respond, Tool(topics::put);
     UPDATE_AND_CREATE_TOPIC_LIST => "other", Admin, Free, Term, Any, Respond, Tool(topics::put_list);
@@ -214,7 +222,11 @@ pub(super) fn timeout(request: &Frame) -> Duration {
         Timeout::Client => CLIENT_TIMEOUT,
         Timeout::Admin => ADMIN_TIMEOUT,
         Timeout::Poll => {
-            let suspend = request.optional("suspendTimeoutMillis").ok().flatten().unwrap_or(0);
+            let suspend = match request.code {
+                POP_MESSAGE | NOTIFICATION => request.optional("pollTime"),
+                _ => request.optional("suspendTimeoutMillis"),
+            };
+            let suspend = suspend.ok().flatten().unwrap_or(0);
             Duration::from_millis(suspend).min(SUSPEND_MAX) + CLIENT_TIMEOUT
         }
     }

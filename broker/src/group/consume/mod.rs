@@ -20,10 +20,12 @@ mod pulled;
 pub(crate) mod read;
 mod receive;
 pub(crate) mod redrive;
+mod remoting_pop;
 mod reservation;
 #[cfg(feature = "seeded-bugs")]
 mod seeded_bugs;
 mod selector;
+mod short_handle;
 mod skipped;
 mod start;
 
@@ -51,6 +53,8 @@ pub use offset::{QueueName, ResetTo, SearchBy};
 pub use pull::Pull;
 pub(crate) use pull::QueueRead;
 pub use receive::Receive;
+pub(crate) use remoting_pop::Popped;
+pub(crate) use short_handle::ShortHandle;
 pub(crate) use start::{Correction, start_offset};
 
 use crate::config::Limits;

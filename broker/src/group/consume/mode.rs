@@ -21,7 +21,7 @@ const IDLE: Duration = Duration::from_secs(10);
 /// How a consumer group reads a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// gRPC receives.
+    /// gRPC receives and remoting pops.
     Pop,
     /// Remoting pulls and commits.
     Pull,
@@ -82,11 +82,11 @@ impl ConsumeService {
         let resolved = self.resolve(subscription)?;
         let may_begin = || mode == Mode::Pop || !self.is_processing(&resolved);
         self.modes.admit(resolved.key(), mode, Instant::now(), may_begin).ok_or_else(|| {
-            let (active, rejected) = if mode == Mode::Pop { ("remoting", "gRPC") } else { ("gRPC", "remoting") };
+            let (active, rejected) = if mode == Mode::Pop { ("pull", "POP") } else { ("POP", "pull") };
             let Subscription { group, topic, .. } = subscription;
             let text = format!(
-                "consumer group {group:?} is consuming topic {topic:?} over {active}; {rejected} consumers can \
-                 start {} s after the last {active} consumer has stopped, or use another group",
+                "consumer group {group:?} is consuming topic {topic:?} in {active} mode; {rejected} consumers can \
+                 start {} s after the last {active} consumer has stopped, or use another group (gRPC consumers use POP)",
                 IDLE.as_secs()
             );
             Error::new(ErrorCode::Forbidden, text)

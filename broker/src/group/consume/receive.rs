@@ -13,7 +13,9 @@ use tokio::sync::OwnedMutexGuard;
 use super::read::ReadError;
 use super::reservation::ReservationGuard;
 use super::selector::{SelectRequest, Selection, SelectorKey};
-use super::{BATCH_LIMIT, ConsumeService, Filter, READ_TIMEOUT, ResolvedSubscription, Subscription};
+use super::{
+    BATCH_LIMIT, ConsumeService, Filter, MAX_RESPONSE_BYTES, READ_TIMEOUT, ResolvedSubscription, Subscription,
+};
 use crate::model::{BrokerError, Delivery};
 
 /// How long skipped offsets wait for a matching message before they get a `deliver` command of their own.
@@ -71,6 +73,7 @@ struct Round {
     term: Term,
     may_skip: bool,
     peek: bool,
+    max_bytes: u64,
 }
 
 /// The result of a long poll.
@@ -86,7 +89,7 @@ impl Receive {
     fn to_select<'a>(
         &'a self,
         resolved: &'a ResolvedSubscription,
-        Round { term, may_skip, peek }: Round,
+        Round { term, may_skip, peek, max_bytes }: Round,
         lease_time: u64,
     ) -> SelectRequest<'a> {
         let Self { filter, client_id, attempt_id, .. } = self;
@@ -97,6 +100,7 @@ impl Receive {
             auto_renew: self.auto_renew,
             filter,
             batch,
+            max_bytes,
             client_id,
             attempt_id,
             term,
@@ -114,7 +118,16 @@ impl ConsumeService {
     /// Returns `NotLeader` only if nothing was proposed. Returns `Unknown` if the deadline passes during a
     /// delivery; those messages are redelivered after their invisible duration.
     pub async fn receive(&self, request: Receive) -> Result<Vec<Delivery>, BrokerError> {
-        match self.poll(&request, false).await? {
+        self.receive_within(&request, MAX_RESPONSE_BYTES).await
+    }
+
+    /// Like [`Self::receive`], and adds no message once the records have `max_bytes`.
+    pub(super) async fn receive_within(
+        &self,
+        request: &Receive,
+        max_bytes: u64,
+    ) -> Result<Vec<Delivery>, BrokerError> {
+        match self.poll(request, false, max_bytes).await? {
             Polled::Delivered(deliveries) => Ok(deliveries),
             Polled::Available => Ok(Vec::new()),
         }
@@ -124,10 +137,10 @@ impl ConsumeService {
     /// watch can outlive its consumer, whose next filter may want the messages that this one skips.
     pub(crate) async fn watch(&self, request: Receive) -> Result<bool, BrokerError> {
         let request = Receive { attempt_id: String::new(), batch: 1, ..request };
-        Ok(matches!(self.poll(&request, true).await?, Polled::Available))
+        Ok(matches!(self.poll(&request, true, MAX_RESPONSE_BYTES).await?, Polled::Available))
     }
 
-    async fn poll(&self, request: &Receive, peek: bool) -> Result<Polled, BrokerError> {
+    async fn poll(&self, request: &Receive, peek: bool, max_bytes: u64) -> Result<Polled, BrokerError> {
         let _permit = self.acquire_permit()?;
         let Receive { namespace, group_namespace, group, topic, client_id, filter, .. } = request;
         let mut leadership = self.leadership.clone();
@@ -147,7 +160,7 @@ impl ConsumeService {
             let may_skip = !peek && request.poll_until <= started
                 || skipped_since.is_some_and(|since| since.elapsed() >= SKIP_DELAY);
             let Selection { queues, next_due, limited, skipped, available, .. } =
-                self.select(request, &resolved, Round { term, may_skip, peek }).await?;
+                self.select(request, &resolved, Round { term, may_skip, peek, max_bytes }).await?;
             if available {
                 return Ok(Polled::Available);
             } else if !queues.is_empty() {

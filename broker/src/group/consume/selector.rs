@@ -38,6 +38,8 @@ pub(super) struct SelectRequest<'a> {
     pub queue: Option<u32>,
     pub filter: &'a Filter,
     pub batch: usize,
+    /// Record bytes after which no further message is added.
+    pub max_bytes: u64,
     /// The receive comes from a push consumer.
     pub auto_renew: bool,
     pub client_id: &'a str,

@@ -117,7 +117,7 @@ fn first_reused(view: &StateView, queue: QueueId) -> Result<Option<u64>, BrokerE
 }
 
 impl ConsumeService {
-    async fn find<T: Send + 'static>(
+    pub(super) async fn find<T: Send + 'static>(
         &self,
         deadline: Instant,
         search: impl FnOnce(&StateView) -> Result<T, BrokerError> + Send + 'static,

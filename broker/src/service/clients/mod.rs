@@ -217,6 +217,11 @@ impl Clients {
         });
     }
 
+    /// Records the pop of a remoting client that sends no heartbeats, such as RocketMQ's proxy.
+    pub(crate) fn popped(&self, id: &str, client: Client, entry: TopicUse) {
+        self.received(&remoting_key(id, &client.group), Client { protocol: "remoting", ..client }, entry);
+    }
+
     /// Removes a remoting client from a consumer group, or from the producers if `group` is empty.
     pub(crate) fn unregistered(&self, id: &str, group: &str) {
         self.remove(&remoting_key(id, group));

@@ -1,7 +1,7 @@
 //! Inflates the bodies that a consumer cannot.
 
 use bytes::Bytes;
-use mq_remoting::compression::{Codec, INFLATED_MAX};
+use mq_remoting::compression::{self, Codec, INFLATED_MAX};
 use tokio::sync::Semaphore;
 
 use crate::service::BrokerService;
@@ -26,5 +26,15 @@ impl BrokerService {
                 body
             }
         }
+    }
+
+    /// Compresses an inflated body with zlib on a blocking thread.
+    pub(crate) async fn deflate(&self, body: Bytes) -> std::io::Result<Bytes> {
+        let permit = INFLATIONS.acquire().await;
+        let deflating = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            compression::deflate(&body)
+        });
+        Ok(deflating.await??.into())
     }
 }

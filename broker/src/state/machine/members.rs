@@ -1,6 +1,8 @@
-//! Applies the commands for consumer lists and queue locks.
+//! Applies the commands for consumer lists, request modes and queue locks.
 
-use mq_protocol::cluster::{ConsumerMemberCommand, ItemResult, QueueLockCommand, item_result::Code};
+use mq_protocol::cluster::{
+    ConsumerMemberCommand, ItemResult, QueueLockCommand, RequestModeCommand, item_result::Code,
+};
 use mq_store::WriteBatch;
 
 use super::Machine;
@@ -26,6 +28,20 @@ impl Machine {
             return ItemResult::default();
         };
         match members.join(group, client_id, registration, head, batch) {
+            Ok(()) => ItemResult::default(),
+            Err(detail) => rejected(Code::Invalid, detail),
+        }
+    }
+
+    pub(super) fn request_mode(
+        &mut self,
+        command: &RequestModeCommand,
+        batch: &mut WriteBatch,
+    ) -> ItemResult {
+        if !self.groups.exists(command.group_id, command.group_incarnation) {
+            return code_only(Code::UnknownGroup);
+        }
+        match self.request_modes.write().set(command, batch) {
             Ok(()) => ItemResult::default(),
             Err(detail) => rejected(Code::Invalid, detail),
         }

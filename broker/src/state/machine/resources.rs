@@ -76,6 +76,7 @@ impl Machine {
                 let group_ref = GroupRef { id: group.id, incarnation: group.incarnation };
                 self.deliveries.lock().remove_group(group_ref, batch);
                 self.members.write().remove_group(group_ref, batch);
+                self.request_modes.write().remove_group(group_ref, batch);
                 self.locks.forget(|key| key.group == group_ref, batch);
                 let name = resource_key(&group.namespace, &group.name);
                 self.deliveries.lock().record_group_deletion(name, head.store_time, batch);

@@ -12,6 +12,7 @@ mod order;
 mod pointers;
 mod relocation;
 mod replay;
+mod request_modes;
 mod retention;
 mod schedule;
 mod topics;

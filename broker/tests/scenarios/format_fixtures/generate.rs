@@ -16,7 +16,9 @@ use mq_runtime::clock::SystemClock;
 use super::archive::{NODE, PHASES, REMOVED_NODE, SEGMENT_BYTES, assert_ok, leader_status, wait_for};
 use super::generator::{Generator, HOST, Node, Process};
 use super::phase::{Phase, Tokens};
-use super::{Manifest, SERVER, consumers, level_3, level_4, level_7, level_8, pending, read_digests, topics};
+use super::{
+    Manifest, SERVER, consumers, level_3, level_4, level_7, level_8, level_9, pending, read_digests, topics,
+};
 use crate::support::{free_ports, message};
 
 /// The retention bound after each phase.
@@ -91,6 +93,9 @@ impl Member {
         }
         if level >= 8 {
             level_8::write(phase).await;
+        }
+        if level >= 9 {
+            level_9::write(phase).await;
         }
         self.pad_log(phase, self.log_end().await.next_multiple_of(SEGMENT_BYTES)).await;
         wait_for("purged segments to be deleted", async || {

@@ -420,7 +420,8 @@ async fn filters_and_request_modes_are_checked() {
         (check("TAG", "a >"), response::SUCCESS),
         (check("TAG", "||"), response::SUBSCRIPTION_PARSE_FAILED),
         (mode("PULL"), response::SUCCESS),
-        (mode("POP"), response::INVALID_PARAMETER),
+        (mode("POP"), response::SUCCESS),
+        (mode("PEEK"), response::INVALID_PARAMETER),
     ] {
         assert_eq!(client.call(request.clone()).await.expect("a response").code, code, "{request:?}");
     }

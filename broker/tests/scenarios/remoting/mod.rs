@@ -7,6 +7,7 @@ mod limits;
 mod locks;
 mod members;
 mod offsets;
+pub mod popping;
 mod pulling;
 mod retries;
 mod routes;

@@ -3,6 +3,7 @@
 pub(crate) mod grpc;
 mod link;
 mod message;
+pub(crate) mod pop;
 pub(crate) mod producer;
 mod seen;
 
@@ -17,7 +18,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 pub(crate) use seen::Seen;
 
-/// The protocol of a run's producers.
+/// The protocol of a run's producers, and of the consumers in the queue workloads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 #[non_exhaustive]
 pub enum Protocol {
@@ -48,7 +49,7 @@ pub(crate) struct Wire {
 impl std::panic::RefUnwindSafe for Wire {}
 
 impl Wire {
-    /// Chooses the protocol of a send.
+    /// Chooses the protocol of a send or a consumer.
     pub(crate) fn uses_remoting(&self, random: &mut impl Rng) -> bool {
         self.protocol == Protocol::Remoting || (self.protocol == Protocol::Mixed && random.random())
     }

@@ -26,7 +26,7 @@ pub(crate) struct Seen {
     pub origin: Option<String>,
     /// Its original id.
     pub origin_id: Option<String>,
-    /// Only gRPC receives have one.
+    /// Only receives and pops have one.
     pub handle: String,
     /// Only remoting has one.
     pub physical_offset: Option<u64>,
@@ -114,7 +114,7 @@ impl Seen {
                 store_ms: record.store_timestamp,
                 origin: text(name::RETRY_TOPIC).or_else(|| text(name::DLQ_ORIGIN_TOPIC)),
                 origin_id: text(name::ORIGIN_MESSAGE_ID).or_else(|| text(name::DLQ_ORIGIN_MESSAGE_ID)),
-                handle: String::new(),
+                handle: text("POP_CK").unwrap_or_default(),
                 physical_offset: Some(record.physical_offset),
             });
         }

@@ -79,7 +79,7 @@ impl Filter {
         Some(v2::FilterExpression { r#type: kind.into(), expression: self.expression.into() })
     }
 
-    fn kind(self) -> &'static str {
+    pub(in crate::workload) fn kind(self) -> &'static str {
         if self.sql { "SQL92" } else { "TAG" }
     }
 }

@@ -12,6 +12,7 @@ mod model;
 mod names;
 mod offsets;
 mod pending;
+mod pop;
 mod producing;
 mod reading;
 mod retention;
@@ -106,6 +107,9 @@ const CASES: &[Case] = cases![
     retries::send_backs [Kept, RealTime],
     retries::orderly_retries [Kept, RealTime],
     retries::delay_levels [Kept, RealTime],
+    pop::pops [Kept],
+    pop::ordered_pops [Kept],
+    pop::consume_modes [],
     members::rebalancing [],
     members::locks [],
     members::notices [],

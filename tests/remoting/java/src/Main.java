@@ -25,7 +25,7 @@ public final class Main {
     private static final int CASE_SECONDS_MAX = 300;
     private static final Set<String> QUICK = Set.of("send_sync", "send_async", "send_oneway", "send_batch", "send_selector",
         "compression", "transaction_check", "request_reply", "push", "orderly_locks", "lite_pull_subscribe", "pull", "tag_filter",
-        "sql_invalid", "retry_dead_letter", "restart", "to_grpc", "from_grpc", "timer", "denied");
+        "sql_invalid", "retry_dead_letter", "restart", "to_grpc", "from_grpc", "timer", "pop", "denied");
     private static final Set<String> QUICK_OF_4_9_4 = Set.of("send_sync", "send_batch", "push");
     /** 4.9.4 differs from 4.9.8 in that its requests do not name the broker, which these cases cover. */
     private static final Set<String> CASES_OF_4_9_4 = Set.of("send_sync", "send_async", "send_oneway", "send_batch",

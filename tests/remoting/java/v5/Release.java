@@ -11,6 +11,9 @@ final class Release {
     private Release() {}
 
     static void addCases(Map<String, Main.Body> cases) {
+        cases.put("pop_mode_change", PopCases::changeMode);
+        cases.put("pop_dead_letter", PopCases::retryToDeadLetter);
+        cases.put("pop", PopCases::shared);
         cases.put("timer", Version5Cases::timer);
         cases.put("recall", Version5Cases::recall);
         cases.put("broker_assignment", Version5Cases::brokerAssignment);

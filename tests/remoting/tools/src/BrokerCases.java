@@ -47,7 +47,6 @@ final class BrokerCases {
         c.rejected(29, "at run time", "updateNamesrvConfig -k orderMessageEnable -v true");
         if (c.isVersion5) {
             c.rejected(3, "mqadmin status", "haStatus -b %s", address);
-            c.rejected(29, "gRPC client", "setConsumeMode -b %s -t %s -g %s -m POP", address, c.topic, c.group);
         }
     }
 

@@ -5,6 +5,10 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
+import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
+import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
+import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
 import org.apache.rocketmq.common.TopicConfig;
 import org.apache.rocketmq.common.message.MessageClientExt;
 import org.apache.rocketmq.remoting.protocol.body.CMResult;
@@ -18,6 +22,7 @@ final class VersionCases {
     static void add(Map<String, Main.Body> cases) {
         cases.put("topic_types", VersionCases::topicTypes);
         cases.put("lists", VersionCases::lists);
+        cases.put("consume_mode", VersionCases::consumeMode);
         cases.put("dashboard_calls", VersionCases::dashboard);
         if (Cluster.SECURE) cases.put("users", VersionCases::users);
     }
@@ -44,6 +49,35 @@ final class VersionCases {
         Case.as(user, "second-secret", () -> Case.eventually(() -> c.attempt(create).hasRow("CODE:", 16)));
         c.mqadmin("deleteUser -c %s -u %s", cluster, user).has("success");
         c.mqadmin("listUser -b %s", address).lacks(user);
+    }
+
+    @SuppressWarnings("deprecation") // getDefaultMQPushConsumerImpl
+    private static void consumeMode(Case c) throws Exception {
+        var queues = c.createResources();
+        c.mqadmin("setConsumeMode -c %s -t %s -g %s -m POP -q 8", c.cluster.name, c.topic, c.group).has("success");
+        var consumer = new DefaultMQPushConsumer(c.group, c.cluster.hook, new AllocateMessageQueueAveragely());
+        consumer.setInstanceName(c.group);
+        consumer.setClientRebalance(false);
+        consumer.subscribe(c.topic, "*");
+        consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
+            messages.forEach(message -> c.received.add(message.getKeys()));
+            return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
+        });
+        consumer.start();
+        try {
+            var popped = consumer.getDefaultMQPushConsumerImpl().getRebalanceImpl().getPopProcessQueueTable();
+            Case.eventually(() -> Case.equal(c.cluster.masters().size(), popped.size(), "the number of popped broker groups"));
+            c.sendToEach(queues, "popped");
+            Case.eventually(() -> {
+                Case.equal(queues.size(), c.received.size(), "the number of received messages");
+                Case.equal(0L, c.lag(c.group), "the lag");
+            });
+            c.mqadmin("consumerProgress -g %s", c.group).has(c.topic);
+            c.mqadmin("setConsumeMode -c %s -t %s -g %s -m PULL", c.cluster.name, c.topic, c.group).has("success");
+            Case.eventually(() -> Case.check(popped.isEmpty(), "the consumer still pops"));
+        } finally {
+            consumer.shutdown();
+        }
     }
 
     private static void topicTypes(Case c) throws Exception {

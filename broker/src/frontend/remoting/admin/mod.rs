@@ -56,7 +56,6 @@ pub(super) fn unsupported(request: i32) -> Rejection {
         code::GET_ALL_CONSUMER_OFFSET | code::QUERY_CORRECTION_OFFSET => "; use consumerProgress",
         code::QUERY_CONSUME_QUEUE => "; use queryMsgByOffset or printMsgByQueue",
         code::RESUME_CHECK_HALF_MESSAGE => "; an expired transaction cannot be resumed",
-        code::POP_MESSAGE..=200_199 => "; POP is available to gRPC clients only",
         // RocketMQ 4's plain ACL.
         50..=54 => "; use RocketMQ 5's createUser and createAcl, or importAcl of RaftMQ's mqadmin",
         // Replication state, epochs and the controller.

@@ -184,6 +184,10 @@ pub(super) struct AssignmentQuery {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct RequestMode {
-    pub mode: String,
+    pub topic: String,
+    pub consumer_group: String,
+    pub mode: Option<String>,
+    pub pop_share_queue_num: Option<i32>,
 }

@@ -17,6 +17,8 @@ pub(super) struct QueueProgress {
     pub start: Option<u64>,
     /// The group has never consumed from the queue.
     pub untouched: bool,
+    /// Where the subscription begins if the group has no cursor; otherwise 0.
+    pub first_owed: u64,
     /// The group is ordered, and a delivery without a known message group blocks the queue.
     pub locked: bool,
     /// Messages below the cursor are in flight or waiting.
@@ -56,6 +58,7 @@ impl QueueProgress {
         let mut copy = Self {
             start: reserved.start(progress.cursor).filter(|_| !blocked),
             untouched: found.is_none() && reserved.is_idle(),
+            first_owed: if found.is_none() { deliveries.recorded_start(key).unwrap_or(0) } else { 0 },
             locked,
             unsettled: progress.unsettled() > 0,
             capacity: deliveries.capacity(key).saturating_sub(reserved.taken),

@@ -10,7 +10,6 @@ use rustc_hash::FxHashSet;
 
 use super::progress::QueueProgress;
 use super::{Candidate, QueueSelection, SelectRequest, Selection, Selector};
-use crate::group::consume::MAX_RESPONSE_BYTES;
 use crate::group::consume::read::{self, ReadError, StoredMessage};
 use crate::group::consume::reservation::QueueReservations;
 use crate::state::MAX_IN_FLIGHT;
@@ -126,7 +125,7 @@ impl<'a> Scan<'a> {
             has_messages: false,
             single,
             messages_left: request.batch,
-            bytes_left: MAX_RESPONSE_BYTES,
+            bytes_left: request.max_bytes,
             in_flight_left: MAX_IN_FLIGHT.saturating_sub(deliveries.total()),
             budgets: [ScanBudget::FULL, ScanBudget::FULL],
             left_out: None,
@@ -232,7 +231,7 @@ impl<'a> Scan<'a> {
         let (id, group) = (queue.key.queue, &self.request.resolved.group);
         let Some(from) = queue.progress.start else { return Ok(()) };
         let (min, end) = self.selector.view.queue_range(id);
-        let mut offset = from.max(min);
+        let mut offset = from.max(min).max(queue.progress.first_owed);
         let starts_at_latest = queue.progress.untouched && group.from_latest && offset < end;
         if starts_at_latest {
             offset = self.first_offset_after_group_creation(id)?.max(offset);

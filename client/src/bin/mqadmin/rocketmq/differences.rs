@@ -89,7 +89,7 @@ const MISSING: &[(&str, &str)] = &[
     ("producer", "use `mqadmin producerConnection`"),
     ("cloneGroupOffset", "read the offsets with `mqadmin consumerProgress` and set them with `mqadmin resetOffsetByTime -q QUEUE -o OFFSET`"),
     ("resetOffsetByTimeOld", "use `mqadmin resetOffsetByTime`, which also works while the consumers are stopped"),
-    ("setConsumeMode", "gRPC consumers always share queues, and remoting consumers always pull"),
+    ("setConsumeMode", "use RocketMQ's mqadmin for remoting consumers; gRPC consumers always use POP"),
     ("exportPopRecord", "use `mqadmin explain` for the state of a message"),
     ("checkMsgSendRT clusterRT sendMsgStatus", "use `mqadmin bench`"),
     ("queryCq", "use `mqadmin printMsgByQueue` or `mqadmin queryMsgByOffset`"),
