@@ -1,5 +1,6 @@
 //! Puts the guard in front of remoting handlers.
 
+mod partial;
 mod rules;
 
 use std::net::SocketAddr;
@@ -22,23 +23,65 @@ pub struct Admitted {
     /// Set for a long poll.
     revocable: Option<Requirement>,
     change: Option<AuditedChange>,
+    /// The first reason for which a part of the request was removed.
+    denied_part: Option<String>,
 }
 
 /// Authenticates and authorizes a request.
 pub fn admit(guard: &Guard, request: &Frame, address: SocketAddr) -> Result<Admitted, Denial> {
+    let (caller, requirement) = identify(guard, request, address);
+    authorize(guard, request, caller, requirement)
+}
+
+/// Like [`admit`], but removes the forbidden subscriptions of a heartbeat and the forbidden queues of a lock request, so
+/// that they do not stop the permitted ones. Each is recorded as a denial. Fails if nothing is left.
+#[doc(hidden)]
+pub fn admit_in_part(guard: &Guard, request: &mut Frame, address: SocketAddr) -> Result<Admitted, Denial> {
+    let (caller, requirement) = identify(guard, request, address);
+    let is_list =
+        matches!(request.code, request::HEART_BEAT | request::LOCK_BATCH_MQ | request::UNLOCK_BATCH_MQ);
+    let check = |entry: &Requirement| guard.authorize(&caller, operation(request.code), entry);
+    let lacks_permission = is_list
+        && requirement.as_ref().is_some_and(|all| !guard.permits(&caller, all))
+        && guard.permits(&caller, &Requirement::USER);
+    match lacks_permission.then(|| partial::permitted(request, check)).flatten() {
+        None => authorize(guard, request, caller, requirement),
+        Some((None, denial)) => Err(denial),
+        Some((Some(body), denial)) => {
+            request.body = body.to_string().into();
+            // What is left passes the same check as any other request.
+            let admitted = authorize(guard, request, caller, rules::requirement(request))?;
+            Ok(Admitted { denied_part: Some(denial.message), ..admitted })
+        }
+    }
+}
+
+/// Returns the sender, and what the request requires unless that is unknown.
+fn identify(guard: &Guard, request: &Frame, address: SocketAddr) -> (Caller, Option<Requirement>) {
     let name = request.optional_text(ACCESS_KEY_FIELD).unwrap_or_default();
     let caller =
         guard.authenticate(name, Some(address), |key| key.verifies_fields(&request.fields, &request.body));
-    let (class, operation) = (rules::class(request.code), operation(request.code));
     // A body is parsed only for a caller who is known.
-    let requirement = caller.user().and_then(|_| rules::requirement(request)).unwrap_or(Requirement::SUPER);
+    let requirement = caller.user().and_then(|_| rules::requirement(request));
+    (caller, requirement)
+}
+
+fn authorize(
+    guard: &Guard,
+    request: &Frame,
+    caller: Caller,
+    requirement: Option<Requirement>,
+) -> Result<Admitted, Denial> {
+    let (class, operation) = (rules::class(request.code), operation(request.code));
+    let requirement = requirement.unwrap_or(Requirement::SUPER);
     let is_route = matches!(request.code, request::GET_ROUTEINFO_BY_TOPIC | request::GET_BROKER_CLUSTER_INFO);
     if !(is_route && guard.public_routes) {
         guard.authorize(&caller, operation, &requirement)?;
     }
     let change =
         (class == Class::Change).then(|| AuditedChange::new(caller.clone(), operation, describe(request)));
-    Ok(Admitted { caller, operation, revocable: (class == Class::Waiting).then_some(requirement), change })
+    let revocable = (class == Class::Waiting).then_some(requirement);
+    Ok(Admitted { caller, operation, revocable, change, denied_part: None })
 }
 
 impl Admitted {
@@ -48,6 +91,18 @@ impl Admitted {
             Some(requirement) => guard.revoked(&self.caller, self.operation, requirement).await,
             None => std::future::pending().await,
         }
+    }
+
+    /// Adds to a response why [`admit_in_part`] has removed a part of the request, if it has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_denial(&self, mut response: Frame) -> Frame {
+        if let Some(reason) = &self.denied_part {
+            let separator = if response.remark.is_empty() { "" } else { "; " };
+            response.remark =
+                format!("{}{separator}a part of the request was rejected: {reason}", response.remark);
+        }
+        response
     }
 
     /// Writes the audit line, if the request was an administrative change.

@@ -45,6 +45,9 @@ pub const RUNTIME_LIMITS: u32 = 9;
 /// A topic may be named `BenchmarkTest`. Earlier name servers reject every report that has it.
 pub const BENCHMARK_TOPIC: u32 = 9;
 
+/// A subscription records that its consumers start at a time of their choice.
+pub const START_BY_TIME: u32 = 9;
+
 /// The highest level this build supports.
 pub const LATEST: u32 = 9;
 

@@ -401,6 +401,48 @@ fn lag_counts_before_the_first_delivery() {
 }
 
 #[test]
+fn tools_name_different_topics_and_count_no_lag_in_a_dropped_one() {
+    let builder = Cluster::builder().three_groups().set("balance_leaders", "false");
+    let cluster = builder.set("console.enabled", "true").start();
+    cluster.admin("topic create -t kept").run();
+    cluster.admin("topic create -t dropped").run();
+    // A member stays while it has a connection. Only broker-a gets these heartbeats.
+    let join = |id: &str, topic: &str| {
+        let consumer = json!({ "groupName": "split", "subscriptionDataSet": [{ "topic": topic }] });
+        let heartbeat = json!({ "clientID": id, "consumerDataSet": [consumer] });
+        wait_for("the heartbeat succeeds", TIMEOUT, || {
+            block_on(async {
+                let mut client = mq_remoting::Client::connect(&cluster.address("b1", "api")).await.ok()?;
+                let response =
+                    client.call(Frame::request(request::HEART_BEAT).with_json(&heartbeat)).await.ok()?;
+                (response.code == 0).then_some(client)
+            })
+        })
+    };
+    let (first, second) = (join("one", "kept"), join("two", "dropped"));
+    cluster.send("dropped", 1..=19);
+    cluster.admin("sendMessage -t dropped -b broker-b -k x -p 20").run();
+    let console = || http_get(&cluster.address("b1", "admin"), "/consumer?group=split");
+    let cause = "nobody reads the share";
+    cluster.admin("consumerProgress -g split -s").exits(0, cause);
+    cluster.admin("explain -t dropped -g split -k x").exits(0, cause);
+    assert!(console().contains(cause));
+    let report = cluster.admin("consumerProgress -g split").json();
+    let kinds = array(&report["groups"][0]["problems"]).iter().map(|problem| &problem["kind"]);
+    assert!(kinds.eq(["different_topics"; 2]) && report["lag"] == 20, "{report}");
+    wait_until("the cause is logged", || cluster.logs().iter().any(|(_, log)| log.contains(cause)));
+    wait_until("the lag is exported", || exported_lag(&cluster, "split") == 20);
+
+    let corrected = join("two", "kept");
+    drop(second);
+    wait_until("the lag is gone", || cluster.admin("consumerProgress -g split").json()["lag"] == 0);
+    wait_until("no lag is exported", || exported_lag(&cluster, "split") == 0);
+    assert!(console().contains("not counted as lag"));
+    drop((first, corrected));
+    wait_until("the stopped group has its lag", || exported_lag(&cluster, "split") == 20);
+}
+
+#[test]
 fn dead_letter_in_another_broker_group_has_one_verdict() {
     let builder = Cluster::builder().three_groups().set("limits.invisible_ms_min", "1000");
     let cluster = builder.set("console.enabled", "true").start();

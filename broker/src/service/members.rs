@@ -1,6 +1,7 @@
 //! Consumer lists, retry topics and queue locks for remoting consumers. These methods run on the leader.
 
 mod assignment;
+mod diagnosis;
 mod list;
 mod queue_sharing;
 mod upkeep;
@@ -16,6 +17,7 @@ use mq_protocol::topic_type::takes_fifo;
 use mq_store::Term;
 
 pub(crate) use self::assignment::Strategy;
+pub(crate) use self::diagnosis::Diagnosis;
 pub(crate) use self::upkeep::run;
 use super::subscriptions::{CONCURRENT_SUBSCRIPTIONS, Coverage};
 use super::{BrokerService, Leader, validate};
@@ -66,10 +68,11 @@ impl BrokerService {
         term: Term,
         deadline: Instant,
     ) -> Result<()> {
-        let coverage = if registration.start() == Start::FirstOffset {
-            Coverage::Oldest
-        } else {
-            Coverage::FirstRequest
+        let coverage = match registration.start() {
+            Start::FirstOffset => Coverage::Oldest,
+            // In POP mode, the client never names its time.
+            Start::Timestamp if registration.style() != Style::Pop => Coverage::ByTime,
+            Start::Timestamp | Start::LastOffset => Coverage::FirstRequest,
         };
         let names = registration.subscriptions.iter().map(|subscription| resource("", &subscription.topic));
         let allowed = names.filter(|topic| validate::subscription(group, topic).is_ok());

@@ -15,6 +15,7 @@ use mq_protocol::cluster::{
     ExchangeSubscriptionsRequest, ExchangeSubscriptionsResponse, NamedSubscription, SubscriptionState,
 };
 use mq_protocol::command;
+use mq_protocol::feature_level::START_BY_TIME;
 use mq_protocol::names::{RETRY_PREFIX, resource_key};
 use mq_protocol::topic_type::takes_fifo;
 use mq_store::Term;
@@ -42,6 +43,8 @@ pub(super) enum Coverage {
     Oldest,
     /// At least those from its first request on.
     FirstRequest,
+    /// Those from its first request on, and the older ones that its consumers ask for.
+    ByTime,
 }
 
 /// This node's soft state.
@@ -92,7 +95,8 @@ pub(super) async fn record(
 ) -> Result<bool, BrokerError> {
     let open = broker.open()?;
     let known = open.view.subscription(group, topic);
-    let merged = merge(known, state);
+    let by_time = state.by_time && broker.raft.status().feature_level >= START_BY_TIME;
+    let merged = merge(known, SubscriptionState { by_time, ..state });
     if known == Some(merged) || !open.view.records_subscriptions() {
         return Ok(false);
     }
@@ -150,8 +154,8 @@ impl BrokerService {
         if is_recorded() || !view.records_subscriptions() {
             return Ok(());
         }
-        let wanted =
-            SubscriptionState { generation: 0, ended: false, since: self.clock.wall_ms(), from_oldest };
+        let (since, by_time) = (self.clock.wall_ms(), coverage == Coverage::ByTime);
+        let wanted = SubscriptionState { generation: 0, ended: false, since, from_oldest, by_time };
         let turn = self.subscribing.turns.entry((broker.name.clone(), group.id, topic.id));
         let _turn =
             tokio::time::timeout_at(deadline.into(), turn.lock()).await.map_err(|_| BrokerError::NoQuorum)?;
@@ -171,7 +175,9 @@ impl BrokerService {
     ) -> Result<()> {
         let renew = |known: SubscriptionState| {
             let generation = known.generation.saturating_add(known.ended.into());
-            merge(Some(known), SubscriptionState { generation, ..wanted })
+            // Only the first subscription starts by time.
+            let by_time = wanted.by_time && generation == 0;
+            merge(Some(known), SubscriptionState { generation, by_time, ..wanted })
         };
         let mut state = broker.open()?.view.subscription(group, topic).map_or(wanted, renew);
         // The second round follows if the subscription has ended in another broker group.

@@ -142,9 +142,6 @@ impl Trial {
                 send(topics, MessageType::Normal),
                 producer_settings(topics),
                 consumer_settings("own", topics),
-                heartbeat("tenant", &[("own", topics)]).into(),
-                locks(LOCK_BATCH_MQ, "own", topics),
-                locks(UNLOCK_BATCH_MQ, "own", topics),
                 remoting(GET_CONSUME_STATS, "consumerGroup=own topic=own")
                     .with("topicList", topics.join(";")),
             ]
@@ -155,11 +152,16 @@ impl Trial {
         }
         self.forbidden("second topic", topic_list(&["own", "secret"])).await;
         self.forbidden("second group", group_list(&["own", "others"])).await;
-        self.forbidden(
-            "second group",
-            heartbeat("tenant", &[("own", &["own"]), ("others", &["own"])]).into(),
-        )
-        .await;
+        let of_subscriptions = |topics: &[&str]| {
+            let joins = heartbeat("tenant", &[("own", topics), ("others", &["own"])]).into();
+            [joins, locks(LOCK_BATCH_MQ, "own", topics), locks(UNLOCK_BATCH_MQ, "own", topics)]
+        };
+        for (mixed, foreign) in
+            of_subscriptions(&["own", "secret"]).into_iter().zip(of_subscriptions(&["secret"]))
+        {
+            self.allowed("the permitted part", mixed).await;
+            self.forbidden("no permitted part", foreign).await;
+        }
         self.forbidden("decoy field", send_frame(SEND_MESSAGE, "secret", "").with("b", "own").into()).await;
         self.forbidden("decoy field", send_v2("secret", "").with("topic", "own")).await;
         let (Request::Grpc(mut stream), Request::Grpc(later)) =

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use mq_auth::Caller;
 use mq_node::listener::{self, RemotingConnection};
 use mq_protocol::names;
@@ -14,6 +14,7 @@ use mq_remoting::server::{self, Link};
 use mq_remoting::{Frame, request};
 use parking_lot::Mutex;
 
+use super::members::{heartbeat, locks};
 use super::order::Order;
 use super::push::LinkChannel;
 use super::requests::{self, Handler, Timeout, spec};
@@ -31,6 +32,7 @@ struct Connection {
     /// The sender of the last request that was admitted.
     caller: Arc<Mutex<Caller>>,
     sender: Sender,
+    locks: locks::Attempts,
     /// Whether a failed send-back has been logged. The client may get no response that could tell it.
     has_warned: AtomicBool,
 }
@@ -59,6 +61,7 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
         address,
         caller,
         sender: Sender::default(),
+        locks: locks::Attempts::default(),
         has_warned: AtomicBool::new(false),
     };
     let mut order = Order::default();
@@ -89,9 +92,9 @@ impl Connection {
         Call::new(Arc::clone(&self.template.frontend), Arc::clone(&self.template.port), request, cx)
     }
 
-    fn start(&self, request: Frame, order: &mut Order) -> BoxFuture<'_, Option<Frame>> {
+    fn start(&self, mut request: Frame, order: &mut Order) -> BoxFuture<'_, Option<Frame>> {
         let (code, started, guard) = (request.code, Instant::now(), &self.template.service().guard);
-        let admitted = match mq_auth::remoting::admit(guard, &request, self.address) {
+        let admitted = match mq_auth::remoting::admit_in_part(guard, &mut request, self.address) {
             Ok(admitted) => admitted,
             Err(denial) => {
                 let response = failure::denied(&request, denial);
@@ -104,10 +107,15 @@ impl Connection {
         self.caller.lock().clone_from(&admitted.caller);
         let language = call.request.language;
         members::observe(&call, &self.session);
+        heartbeat::observe(code, &self.session);
         let handling: BoxFuture<'_, Result<Frame>> = if matches!(spec(code).handler, Handler::Send) {
             self.sender.start(call, &self.session).unwrap_or_else(|failure| Box::pin(async { Err(failure) }))
+        } else if code == request::LOCK_BATCH_MQ {
+            locks::start(call, &self.locks, &self.link)
         } else if let Some(turn) = order.enqueue(&call.request) {
+            let earlier_locks = (code == request::UNLOCK_BATCH_MQ).then(|| self.locks.before_unlock());
             Box::pin(async move {
+                OptionFuture::from(earlier_locks).await;
                 let _running = turn.wait().await;
                 receive(&call, &self.session).await
             })
@@ -128,6 +136,7 @@ impl Connection {
             {
                 tracing::warn!(client = self.session.info().client_id, %error, "failed to schedule a consumer's retry");
             }
+            let result = result.map(|response| admitted.with_denial(response));
             let response = result.map_or_else(|failure| failure.into_response(code, language), Some);
             self.record(code, response.as_ref(), started);
             if let Some(response) = &response {

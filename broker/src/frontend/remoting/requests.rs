@@ -150,7 +150,7 @@ requests! {
     HEART_BEAT => "heart_beat", Client, Free, Off, Any, Respond, Both(heartbeat::receive, heartbeat::execute);
     UNREGISTER_CLIENT => "other", Client, Serial, Off, Any, Respond, Both(members::leave, members::unregister);
     GET_CONSUMER_LIST_BY_GROUP => "get_consumer_list_by_group", Client, Free, Off, Consumer, Silent, OnLeader(members::consumer_list);
-    LOCK_BATCH_MQ => "lock_batch_mq", Client, Serial, Term, Any, Respond, OnLeader(locks::lock);
+    LOCK_BATCH_MQ => "lock_batch_mq", Client, Free, Term, Any, Respond, OnLeader(locks::lock);
     UNLOCK_BATCH_MQ => "other", Client, Serial, Off, Any, Respond, OnLeader(locks::unlock);
     CHECK_CLIENT_CONFIG => "other", Client, Free, Off, Any, Respond, OnLeader(members::check_filter);
     QUERY_ASSIGNMENT => "other", Client, Free, Off, Any, Respond, OnLeader(members::assignment);

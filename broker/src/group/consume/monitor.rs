@@ -29,7 +29,7 @@ pub(crate) fn breaks_fifo_order(topic: &Topic, group: &SubscriptionGroup) -> boo
     topic.message_type == MessageType::Fifo as u32 && !group.ordered
 }
 
-/// Id and incarnation of a topic and of a group.
+/// Id and incarnation of a group and of a topic.
 type SubscriptionKey = [u32; 4];
 
 /// The filters recently used with one subscription.
@@ -47,6 +47,16 @@ impl Observed {
     fn has_conflict(&self) -> bool {
         let mut filters = self.by_client.values().map(|(filter, _)| filter);
         filters.next().is_some_and(|first| filters.any(|filter| filter != first))
+    }
+
+    fn conflict(&self) -> Option<FilterConflict> {
+        let Self { topic, group, by_client, .. } = self;
+        let filters = by_client.iter().map(|(client, (filter, _))| (client.clone(), filter.to_string()));
+        self.has_conflict().then(|| FilterConflict {
+            topic: Arc::clone(topic),
+            group: Arc::clone(group),
+            filters: filters.collect(),
+        })
     }
 
     /// Drops expired filters and returns whether any remain.
@@ -109,7 +119,7 @@ impl SubscriptionMonitor {
     /// Records that `client` is receiving with `filter`.
     pub(super) fn observe(&self, resolved: &ResolvedSubscription, client: &str, filter: &Filter) {
         let ResolvedSubscription { topic, group } = resolved;
-        let (key, now) = ([topic.id, topic.incarnation, group.id, group.incarnation], Instant::now());
+        let (key, now) = ([group.id, group.incarnation, topic.id, topic.incarnation], Instant::now());
         let mut subscriptions = self.subscriptions.lock();
         if subscriptions.len() >= MAX_SUBSCRIPTIONS && !subscriptions.contains_key(&key) {
             subscriptions.retain(|_, observed| observed.expire(now));
@@ -145,10 +155,16 @@ impl super::ConsumeService {
         let now = Instant::now();
         let mut subscriptions = self.monitor.subscriptions.lock();
         subscriptions.retain(|_, observed| observed.expire(now));
-        let conflicts = subscriptions.values().filter(|observed| observed.has_conflict()).map(|observed| {
-            let Observed { topic, group, by_client, .. } = observed;
-            let filters = by_client.iter().map(|(client, (filter, _))| (client.clone(), filter.to_string()));
-            FilterConflict { topic: Arc::clone(topic), group: Arc::clone(group), filters: filters.collect() }
+        subscriptions.values().filter_map(Observed::conflict).collect()
+    }
+
+    /// Like [`Self::filter_conflicts`], for one group.
+    pub(crate) fn filter_conflicts_of(&self, group: &SubscriptionGroup) -> Vec<FilterConflict> {
+        let (now, key) = (Instant::now(), |topic| [group.id, group.incarnation, topic, topic]);
+        let mut subscriptions = self.monitor.subscriptions.lock();
+        let conflicts = subscriptions.range_mut(key(0)..=key(u32::MAX)).filter_map(|(_, observed)| {
+            observed.expire(now);
+            observed.conflict()
         });
         conflicts.collect()
     }

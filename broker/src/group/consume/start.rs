@@ -140,7 +140,7 @@ impl ConsumeService {
             (topic, group.from_latest.then_some(group.created_at));
         let start = move |view: &StateView, queue| match created_at {
             Some(created_at) => read::first_from(view, queue, created_at),
-            None if state.from_oldest || is_young(view, queue)? => Ok(0),
+            None if state.from_oldest || !state.by_time && is_young(view, queue)? => Ok(0),
             None => first_stored_at(view, queue, state.since),
         };
         let all = move |view: &StateView| {

@@ -77,6 +77,8 @@ impl Totals {
 pub(crate) struct Progress {
     /// The queues of each consumer group.
     pub groups: BTreeMap<Name, Vec<Queue>>,
+    /// The descriptions of each consumer group's problems, by kind and topic.
+    pub problems: BTreeMap<Name, BTreeMap<(String, String), String>>,
     /// The reasons why the result is incomplete.
     pub gaps: Vec<String>,
 }
@@ -89,7 +91,8 @@ impl AdminService {
         request: &GetConsumerProgressRequest,
     ) -> Result<Progress> {
         let gathered = self.gather(cx, Vec::from_iter(self.known_broker_groups()), request).await?;
-        let mut progress = Progress { groups: BTreeMap::new(), gaps: gathered.gaps };
+        let mut progress =
+            Progress { groups: BTreeMap::new(), problems: BTreeMap::new(), gaps: gathered.gaps };
         let mut complete = Vec::new();
         for (broker_group, response) in gathered.found {
             match response.next_page_token.is_empty() {
@@ -108,7 +111,12 @@ impl AdminService {
 impl Progress {
     fn add(&mut self, broker_group: &str, response: GetConsumerProgressResponse) {
         for consumer in response.consumer_groups {
-            let queues = self.groups.entry((consumer.namespace, consumer.name)).or_default();
+            let name = (consumer.namespace, consumer.name);
+            for problem in consumer.problems {
+                let known = self.problems.entry(name.clone()).or_default();
+                known.insert((problem.kind, problem.topic), problem.description);
+            }
+            let queues = self.groups.entry(name).or_default();
             for topic in consumer.topics {
                 queues.extend(topic.queues.into_iter().map(|state| Queue {
                     topic: resource(&topic.namespace, &topic.name),

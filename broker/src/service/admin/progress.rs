@@ -14,6 +14,7 @@ use crate::group::consume::{ResetTo, Subscription, start_offset};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{BrokerError, Result, resource};
 use crate::service::clients::Client;
+use crate::service::members::Diagnosis;
 use crate::service::subscriptions::Coverage;
 use crate::service::{Leader, validate};
 use crate::state::keys::{GroupRef, ProgressKey};
@@ -30,7 +31,7 @@ pub(crate) enum ProgressScope<'a> {
         topic: &'a str,
         consumer_group: Option<&'a str>,
     },
-    /// Those of `topics` that exist, or without a list, the topics that the consumer group consumes.
+    /// Those of `topics` that exist, or without a list, the topics that the consumer group consumes. Dropped ones are omitted.
     ConsumerGroup {
         name: &'a str,
         topics: Option<BTreeSet<&'a str>>,
@@ -80,8 +81,11 @@ impl AdminService {
                 vec![Selection { consumer, topic: named_topic(view, topic)? }]
             }
             ProgressScope::ConsumerGroup { name, topics: Some(topics) } => {
-                let topics = topics.into_iter().filter_map(|topic| view.topic("", topic));
-                topics.map(|topic| Selection { consumer: view.group("", name), topic }).collect()
+                let (consumer, diagnosis) = (view.group("", name), Diagnosis::new(&self.broker));
+                let topics = topics.into_iter().filter_map(|topic| view.topic("", topic)).filter(|topic| {
+                    consumer.as_ref().is_none_or(|consumer| !diagnosis.has_dropped(view, consumer, topic))
+                });
+                topics.map(|topic| Selection { consumer: consumer.clone(), topic }).collect()
             }
             ProgressScope::ConsumerGroup { name, topics: None } => self.consumed_by(view, name, true),
             ProgressScope::All { only_fifo } => {
@@ -151,33 +155,23 @@ impl AdminService {
         self.select(view, [(consumer.id, topics)], current)
     }
 
-    /// Resolves the ids of consumer groups and their topics. With `current`, omits the topics that a group's remoting
-    /// consumers have stopped subscribing to, whose lag would grow forever.
+    /// Resolves the ids of consumer groups and their topics. With `current`, omits the topics that a group has dropped:
+    /// RocketMQ's tools compute the lag from the offsets.
     fn select(
         &self,
         view: &StateView,
         consumed: impl IntoIterator<Item = (u32, BTreeSet<u32>)>,
         current: bool,
     ) -> Vec<Selection> {
-        // The leader may not know what gRPC consumers subscribe to.
-        let mut with_grpc = BTreeSet::new();
-        self.visit_grpc_consumers(|client| {
-            with_grpc.insert(client.group.clone());
-        });
-        let mut selections = Vec::new();
+        let (mut selections, diagnosis) = (Vec::new(), Diagnosis::new(&self.broker));
         for (id, topics) in consumed {
             let Some(consumer) = view.group_by_id(id).filter(|group| group.namespace.is_empty()) else {
                 continue;
             };
-            let members = match current && !with_grpc.contains(&consumer.name) {
-                true => view.members(&consumer),
-                false => Vec::new(),
-            };
-            let is_subscribed = |name: &str| {
-                members.is_empty() || members.iter().any(|member| member.subscription(name).is_some())
-            };
             let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
-            let topics = topics.filter(|topic| topic.namespace.is_empty() && is_subscribed(&topic.name));
+            let topics = topics.filter(|topic| {
+                topic.namespace.is_empty() && !(current && diagnosis.has_dropped(view, &consumer, topic))
+            });
             selections.extend(topics.map(|topic| Selection { consumer: Some(Arc::clone(&consumer)), topic }));
         }
         selections

@@ -1,15 +1,18 @@
-//! The leader's background work on consumer lists: tells members when to rebalance and removes those that are gone.
+//! The leader's background work on consumer lists: tells members when to rebalance, removes those that are gone, and logs
+//! their mistakes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use mq_protocol::cluster::ConsumerProblem;
 use mq_store::Term;
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::diagnosis::{Diagnosis, IDLE_CONSUMERS};
 use crate::group::BrokerGroup;
 use crate::group::members::contacts::{MemberId, Presence};
 use crate::model::{BrokerError, PushCommand, PushRequest, Recipient};
@@ -19,6 +22,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Lease time between two scans of all members.
 const SILENCE_SCAN_MS: u64 = 5_000;
 const CONCURRENT_NOTIFICATIONS: usize = 64;
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of diagnoses after which a lasting problem is logged again: 10 minutes.
+const DIAGNOSES_PER_LINE: u64 = 120;
 
 /// Runs whenever this node leads `broker`, until `stop` is cancelled.
 pub(crate) async fn run(service: Arc<BrokerService>, broker: Arc<BrokerGroup>, stop: CancellationToken) {
@@ -28,6 +34,7 @@ pub(crate) async fn run(service: Arc<BrokerService>, broker: Arc<BrokerGroup>, s
             tokio::select! {
                 () = notify_members(&service, &broker) => {}
                 () = remove_members(&service, &broker, term) => {}
+                () = log_problems(&service, &broker) => {}
                 _ = leadership.wait_for(|now| !now.me || !now.ready || now.term != term) => {}
             }
         }
@@ -68,6 +75,30 @@ async fn notify_members(service: &BrokerService, broker: &BrokerGroup) {
         stream::iter(groups).for_each_concurrent(CONCURRENT_NOTIFICATIONS, notify).await;
         let next = repeats.iter().map(|(due, _)| *due).fold(now + INTERVAL, Instant::min);
         let _ = timeout_at(next, broker.members.changed.notified()).await;
+    }
+}
+
+/// Logs a problem of remoting consumers when it is found for the second time in a row, which ignores a reconnecting client.
+async fn log_problems(service: &BrokerService, broker: &BrokerGroup) {
+    let mut counts = BTreeMap::<_, u64>::new();
+    loop {
+        sleep(DIAGNOSIS_INTERVAL).await;
+        let Ok(open) = broker.open() else { continue };
+        let (previous, diagnosis) = (std::mem::take(&mut counts), Diagnosis::new(service));
+        let (_, groups) = open.view.shared().members.read().changed_since(0);
+        for consumer in groups.into_iter().filter_map(|group| open.view.group_by_id(group.id)) {
+            for ConsumerProblem { kind, topic, description } in diagnosis.problems(open, &consumer) {
+                let key = (consumer.id, kind.clone(), topic);
+                let count = previous.get(&key).map_or(0, |count| count + 1);
+                counts.insert(key, count);
+                let (group, consumer_group) = (&broker.name, &consumer.name);
+                if kind == IDLE_CONSUMERS && count == 1 {
+                    tracing::info!(group, consumer_group, kind, description, "consumers are idle");
+                } else if kind != IDLE_CONSUMERS && count % DIAGNOSES_PER_LINE == 1 {
+                    tracing::warn!(group, consumer_group, kind, description, "consumers are misconfigured");
+                }
+            }
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use crate::group::OpenState;
 use crate::group::consume::LagSummary;
 use crate::service::admin::AdminService;
 use crate::service::consumer_group::future_copy;
+use crate::service::members::Diagnosis;
 use crate::state::{SubscriptionGroup, Topic};
 
 define_metrics! {
@@ -80,13 +81,18 @@ pub(super) fn subscriptions(admin: &AdminService) -> Vec<Subscription> {
 pub(super) fn sample(
     broker_group: &str,
     open: &OpenState,
+    diagnosis: &Diagnosis<'_>,
     (consumer, topic): &Subscription,
 ) -> Option<(OutLabels, LagSummary)> {
     let topic = open.view.topic(&topic.namespace, &topic.name)?;
     let consumer =
         open.view.group(&consumer.namespace, &consumer.name).unwrap_or_else(|| future_copy(consumer));
+    let labels = OutLabels::backlog(broker_group, &topic, &consumer);
+    if diagnosis.has_dropped(&open.view, &consumer, &topic) {
+        return Some((labels, LagSummary::default()));
+    }
     let summary = open.consumer.topic_lag(&consumer, &topic).inspect_err(|error| {
         tracing::debug!(group = broker_group, topic = topic.name, %error, "failed to measure the lag");
     });
-    Some((OutLabels::backlog(broker_group, &topic, &consumer), summary.ok()?))
+    Some((labels, summary.ok()?))
 }

@@ -12,6 +12,7 @@ use super::pending::PendingScans;
 use super::storage::Measurements;
 use super::{is_serving_leader, lag};
 use crate::service::admin::AdminService;
+use crate::service::members::Diagnosis;
 
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -42,11 +43,13 @@ fn sample_leaders(
 ) -> FxHashMap<String, PendingScans> {
     let (mut scans, mut backlogs, mut pending) = (FxHashMap::default(), Vec::new(), Vec::new());
     let subscriptions = LazyCell::new(|| lag::subscriptions(admin));
+    let diagnosis = Diagnosis::new(&admin.broker);
     for group in admin.broker.cluster.groups.iter().filter(|group| is_serving_leader(group)) {
         let Ok(open) = group.open() else { continue };
         let until_stopped = subscriptions.iter().take_while(|_| !stop.is_cancelled());
-        backlogs
-            .extend(until_stopped.filter_map(|subscription| lag::sample(&group.name, open, subscription)));
+        backlogs.extend(
+            until_stopped.filter_map(|subscription| lag::sample(&group.name, open, &diagnosis, subscription)),
+        );
         let mut scan = previous.remove(&group.name).unwrap_or_default();
         match scan.sample(group) {
             Ok(sample) => pending.push(sample),

@@ -19,7 +19,7 @@ use crate::state::types::{MachineError, load_prefix};
 
 /// The subscription that a cursor without a record stands for.
 const IMPLIED: SubscriptionState =
-    SubscriptionState { generation: 0, ended: false, since: 0, from_oldest: true };
+    SubscriptionState { generation: 0, ended: false, since: 0, from_oldest: true, by_time: false };
 
 /// Combines two states of one subscription. The result does not depend on order or repetition, so broker groups converge.
 pub(crate) fn merge(known: Option<SubscriptionState>, other: SubscriptionState) -> SubscriptionState {
@@ -32,6 +32,7 @@ pub(crate) fn merge(known: Option<SubscriptionState>, other: SubscriptionState) 
             ended: known.ended || other.ended,
             since: known.since.min(other.since),
             from_oldest: known.from_oldest || other.from_oldest,
+            by_time: known.by_time && other.by_time,
         },
     }
 }

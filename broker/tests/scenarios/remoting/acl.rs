@@ -17,10 +17,11 @@ use mq_remoting::request::{
     AUTH_CREATE_ACL, AUTH_CREATE_USER, AUTH_DELETE_ACL, AUTH_DELETE_USER, AUTH_GET_ACL, AUTH_GET_USER,
     AUTH_LIST_ACL, AUTH_LIST_USER, AUTH_UPDATE_ACL, AUTH_UPDATE_USER,
 };
-use mq_remoting::{Frame, response};
+use mq_remoting::{Frame, request, response};
 use serde_json::{Value, json};
 
-use super::support::{connect, ok};
+use super::members::body;
+use super::support::{bodies, connect, ok, pull, send};
 use crate::node_tls::certificates;
 use crate::support::{Cluster, OK, wait_until};
 
@@ -133,6 +134,64 @@ async fn rocketmq_commands_manage_users_and_rules() {
     let unchecked =
         connect(&cluster.configs[0]).await.call(user(AUTH_CREATE_USER, json!({ "password": "s" }))).await;
     assert_eq!(unchecked.expect("a response").code, denied, "the broker must not lend its identity");
+    broker.stop().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forbidden_subscription_does_not_stop_a_permitted_one() {
+    let (mut cluster, _hung) = Cluster::secured(1).await;
+    let broker = cluster.start_broker(0).await;
+    cluster.set("admin", true).await;
+    wait_until("the broker has the user", async || admits(broker.guard(), "admin")).await;
+    wait_until("the broker is ready", async || broker.readiness()().ready).await;
+    let admin = &mut connect(&cluster.configs[0]).await.signed("admin", SECRET);
+    for topic in ["open", "secret"] {
+        let create = Frame::request(request::UPDATE_AND_CREATE_TOPIC).with("topic", topic).with("perm", 6);
+        ok(admin, create.with("readQueueNums", 1).with("writeQueueNums", 1)).await;
+        ok(admin, send(topic, 0, topic, &[])).await;
+    }
+    let user = json!({ "password": SECRET });
+    ok(admin, Frame::request(AUTH_CREATE_USER).with("username", "app").with_json(&user)).await;
+    let entries = ["Topic:open", "Group:g", "Group:h"]
+        .map(|resource| json!({ "resource": resource, "actions": ["Sub"], "decision": "allow" }));
+    let rules = json!({ "subject": "User:app", "policies": [{ "entries": entries }] });
+    ok(admin, Frame::request(AUTH_CREATE_ACL).with("subject", "User:app").with_json(&rules)).await;
+    let (guard, open) = (broker.guard(), Requirement::USER.topic("", "open", Actions::SUB));
+    wait_until("the broker has the rules", async || guard.permits(&guard.caller("app", None), &open)).await;
+
+    let consumer = |group: &str, topics: &[&str]| {
+        let subscriptions: Value = topics.iter().map(|topic| json!({ "topic": topic })).collect();
+        json!({ "groupName": group, "subscriptionDataSet": subscriptions })
+    };
+    let heartbeat = |consumers: &[Value]| {
+        Frame::request(request::HEART_BEAT)
+            .with_json(&json!({ "clientID": "a", "consumerDataSet": consumers }))
+    };
+    let all = [
+        consumer("g", &["secret", "open"]),
+        consumer("h", &["secret", "%RETRY%h"]),
+        consumer("i", &["open"]),
+    ];
+    let app = &mut connect(&cluster.configs[0]).await.signed("app", SECRET);
+    assert_eq!(app.call(heartbeat(&all[1..])).await.expect("a response").code, response::NO_PERMISSION);
+    let remark = ok(app, heartbeat(&all)).await.remark;
+    assert!(remark.contains("no permission to Sub Topic:secret"), "{remark}");
+    let view = broker.groups().only().expect("one group").open().expect("open").view.clone();
+    let member = view.member(&view.group("", "g").expect("the group"), "a").expect("a member");
+    assert!(member.registration.subscriptions.iter().map(|one| &one.topic).eq(["open"]));
+    assert!(view.group("", "h").is_none() && view.group("", "i").is_none());
+    assert_eq!(bodies(&ok(app, pull("g", "open", 0, 0, 0).with("sysFlag", 0)).await), ["open"]);
+    assert_eq!(
+        app.call(pull("g", "secret", 0, 0, 0)).await.expect("a response").code,
+        response::NO_PERMISSION
+    );
+
+    let queues =
+        ["secret", "open"].map(|topic| json!({ "topic": topic, "brokerName": "broker-a", "queueId": 0 }));
+    let locks = json!({ "consumerGroup": "g", "clientId": "a", "mqSet": queues });
+    let locked = ok(app, Frame::request(request::LOCK_BATCH_MQ).with_json(&locks)).await;
+    assert_eq!(body(&locked)["lockOKMQSet"], json!(queues[1..]));
     broker.stop().await;
     cluster.stop().await;
 }

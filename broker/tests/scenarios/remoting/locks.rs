@@ -1,7 +1,10 @@
 //! Queue locks.
 
+use std::time::{Duration, Instant};
+
 use mq_broker::group::consume::Subscription;
 use mq_remoting::{Client, Frame, codec, request, response};
+use mq_timing::{DEADLINE, speed_bounds};
 use serde_json::{Value, json};
 
 use super::members::{body, unregister};
@@ -123,6 +126,32 @@ async fn no_lock_is_granted_or_renewed_without_a_quorum() {
     }
     cluster.start_stopped().await;
     assert_eq!(lock(&mut a, "b", &[0, 2]).await, [2]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_whose_lock_is_late_is_told_to_try_again() {
+    let mut cluster = Cluster::new(3).await;
+    let (mut a, java) = (cluster.connect(0).await, Frame { language: "JAVA", ..lock_request("a", &[0]) });
+    stop(cluster.brokers.split_off(1)).await;
+    let started = Instant::now();
+    let mut response = a.call(java.clone()).await.expect("a response");
+    assert!(response.remark.contains("not replicated yet") && response.body.is_empty(), "{response:?}");
+    assert!(!speed_bounds() || started.elapsed() < Duration::from_secs(1), "Java has closed the connection");
+    cluster.start_stopped().await;
+    while response.code != response::SUCCESS {
+        if response.remark.contains("not replicated yet") {
+            let notice = a.server_request(request::NOTIFY_CONSUMER_IDS_CHANGED).await.expect("a notice");
+            assert_eq!(notice.text("consumerGroup"), Ok("g"));
+        }
+        assert!(started.elapsed() < DEADLINE, "{response:?}");
+        response = a.call(java.clone()).await.expect("a response");
+    }
+    assert_eq!(body(&response), json!({ "lockOKMQSet": [queue(0)] }));
+    let mut b = cluster.connect(0).await;
+    assert_eq!(lock(&mut b, "b", &[0, 1]).await, [1]);
+    ok(&mut a, unlock_request("a", &[0])).await;
+    assert_eq!(lock(&mut b, "b", &[0, 1]).await, [0, 1]);
     stop(cluster.brokers).await;
 }
 

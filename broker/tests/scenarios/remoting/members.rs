@@ -6,16 +6,20 @@ use std::time::Duration;
 use mq_broker::Config;
 use mq_broker::config::{GroupSection, PortSection};
 use mq_protocol::cluster::list_clients_request::Of;
-use mq_protocol::cluster::{ListClientsRequest, PutSubscriptionGroupRequest, PutTopicRequest};
-use mq_protocol::v2::ClientType;
+use mq_protocol::cluster::message_admin_client::MessageAdminClient;
+use mq_protocol::cluster::{
+    ConsumerGroupLag, GetBacklogRequest, GetConsumerProgressRequest, ListClientsRequest,
+    PutSubscriptionGroupRequest, PutTopicRequest,
+};
+use mq_protocol::v2::{ClientType, MessageType};
 use mq_remoting::{Client, Frame, request, response};
-use mq_timing::DEADLINE;
+use mq_timing::{DEADLINE, speed_bounds};
 use serde_json::{Value, json};
 
 use super::support::{connect, ok, send};
 use crate::support::{
-    Cluster, OK, admin, cluster, default_waits, digests, make_leader, put_group, stop, test_permit,
-    wait_until,
+    Cluster, OK, admin, channel, cluster, default_waits, digests, make_leader, put_group, put_topic, stop,
+    test_permit, wait_until,
 };
 
 impl Cluster {
@@ -66,6 +70,28 @@ impl Cluster {
         .await;
     }
 
+    async fn progress(&self) -> ConsumerGroupLag {
+        let request = GetConsumerProgressRequest {
+            consumer_group: "g".into(),
+            with_clients: true,
+            ..Default::default()
+        };
+        let mut client = MessageAdminClient::new(channel(&self.configs[0].api_listen));
+        client
+            .get_consumer_progress(request)
+            .await
+            .expect("a response")
+            .into_inner()
+            .consumer_groups
+            .remove(0)
+    }
+
+    /// Returns the kind and the topic of each problem of `g`.
+    async fn problems(&self) -> Vec<String> {
+        let problems = self.progress().await.problems.into_iter();
+        problems.map(|problem| format!("{} {}", problem.kind, problem.topic).trim_end().to_owned()).collect()
+    }
+
     fn applied(&self) -> u64 {
         self.brokers[0].groups().only().expect("one group").open().expect("open").view.applied().index.0
     }
@@ -102,6 +128,12 @@ fn consumer(group: &str, expression: &str, version: i64) -> Value {
 fn with(mut object: Value, key: &str, value: impl Into<Value>) -> Value {
     object[key] = value.into();
     object
+}
+
+/// Describes a push consumer of `g` with these topics.
+fn consumer_of(topics: &[&str]) -> Value {
+    let subscriptions = topics.iter().chain(&["%RETRY%g"]).map(|topic| json!({ "topic": topic }));
+    with(consumer("g", "*", 1), "subscriptionDataSet", subscriptions.collect::<Value>())
 }
 
 fn heartbeat(client_id: &str, consumers: &[Value]) -> Frame {
@@ -150,6 +182,101 @@ async fn members_on_any_node_are_listed_and_notified() {
     rebalance_until(&mut b, &["b"]).await;
     let all = digests(&cluster.configs).await;
     assert!(all.iter().all(|digest| *digest == all[0]));
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumers_that_start_together_are_notified_once_they_have_rebalanced() {
+    let cluster = Cluster::new(3).await;
+    let (started, ids, mut running) = (std::time::Instant::now(), ["a", "b", "c"], Vec::new());
+    for (node, id) in ids.into_iter().enumerate() {
+        let mut client = cluster.join(node, id).await;
+        assert_eq!(body(&ok(&mut client, list("g")).await)["consumerIdList"], json!(ids[..=node]));
+        running.push(client);
+    }
+    for client in &mut running[..2] {
+        rebalance_until(client, &ids).await;
+    }
+    assert!(!speed_bounds() || started.elapsed() < Duration::from_millis(900), "{:?}", started.elapsed());
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_topic_has_no_lag_while_the_group_runs() {
+    let cluster = Cluster::new(3).await;
+    put_topic(&cluster.configs[0], "u", MessageType::Normal).await;
+    // The lag in RaftMQ's tools and in RocketMQ's, and the backlog that a drain waits for.
+    let figures = async || {
+        let topic = cluster.progress().await.topics.into_iter().find(|topic| topic.name == "u");
+        let lag: u64 = topic.expect("listed").queues.iter().map(|queue| queue.lag).sum();
+        let stats = Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "g").with("topic", "u");
+        let stats = ok(&mut cluster.connect(0).await, stats).await;
+        let is_listed = String::from_utf8_lossy(&stats.body).contains(r#""brokerOffset":20"#);
+        let backlog = admin(&cluster.configs[0]).get_backlog(GetBacklogRequest::default()).await;
+        let backlog =
+            backlog.expect("a response").into_inner().topics.into_iter().find(|topic| topic.name == "u");
+        (lag, is_listed, backlog.expect("listed").consumers[0].messages)
+    };
+    let (mut a, mut b) = (cluster.connect(1).await, cluster.connect(2).await);
+    ok(&mut a, heartbeat("a", &[consumer_of(&["t", "u"])])).await;
+    ok(&mut b, heartbeat("b", &[with(consumer_of(&["t", "u"]), "consumeType", "CONSUME_POP")])).await;
+    ok(&mut a, heartbeat("a", &[consumer_of(&["t"])])).await;
+    for _ in 0..20 {
+        ok(&mut a, send("u", 0, "x", &[])).await;
+    }
+    make_leader(&cluster.configs, &cluster.brokers, 1).await;
+    assert_eq!(figures().await, (20, true, 20), "one member still subscribes");
+    ok(&mut b, heartbeat("b", &[consumer_of(&["t"])])).await;
+    assert_eq!(figures().await, (0, false, 20));
+    make_leader(&cluster.configs, &cluster.brokers, 0).await;
+    assert_eq!(figures().await, (0, false, 20));
+    assert_eq!(cluster.problems().await, ["dropped_topic u"]);
+    ok(&mut a, unregister("a")).await;
+    ok(&mut b, unregister("b")).await;
+    assert_eq!(figures().await, (20, true, 20), "a stopped group keeps its lag");
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_mistakes_of_consumers_are_named() {
+    let cluster = Cluster::new(1).await;
+    put_topic(&cluster.configs[0], "u", MessageType::Normal).await;
+    let (mut a, mut b) = (cluster.connect(0).await, cluster.connect(0).await);
+    let broadcasts = |consumer| with(consumer, "messageModel", "BROADCASTING");
+    let pops = |consumer| with(consumer, "consumeType", "CONSUME_POP");
+    for (first, second, expected) in [
+        (consumer("g", "x || y", 1), consumer("g", "y||x", 2), &[][..]),
+        (consumer("g", "*", 1), consumer("g", "", 2), &[]),
+        (consumer("g", "x", 1), pops(consumer("g", "y", 2)), &["different_filters t"]),
+        (consumer("g", "x", 1), broadcasts(consumer("g", "x", 2)), &["mixed_models"]),
+        (broadcasts(consumer("g", "x", 1)), broadcasts(consumer("g", "y", 2)), &[]),
+        (consumer_of(&["t"]), consumer_of(&["u"]), &["different_topics t", "different_topics u"]),
+    ] {
+        ok(&mut a, heartbeat("a", &[first])).await;
+        ok(&mut b, heartbeat("b", &[second])).await;
+        assert_eq!(cluster.problems().await, expected);
+    }
+    let queues = cluster.progress().await.topics.into_iter().flat_map(|topic| topic.queues);
+    assert_eq!(
+        queues.flat_map(|queue| queue.clients).count(),
+        0,
+        "the only subscriber reads half the queues"
+    );
+
+    let mut others = Vec::new();
+    ok(&mut a, heartbeat("a", &[consumer_of(&["t", "u"])])).await;
+    ok(&mut b, heartbeat("b", &[consumer_of(&["t", "u"])])).await;
+    for (id, expected) in [
+        ("c", &[][..]),
+        ("d", &[]),
+        ("e", &["idle_consumers"]),
+        ("e", &["duplicate_client_id", "idle_consumers"]),
+    ] {
+        let mut other = cluster.connect(0).await;
+        ok(&mut other, heartbeat(id, &[consumer_of(&["t", "u"])])).await;
+        others.push(other);
+        assert_eq!(cluster.problems().await, expected);
+    }
     stop(cluster.brokers).await;
 }
 

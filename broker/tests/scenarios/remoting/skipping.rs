@@ -1,5 +1,6 @@
 //! No message is skipped silently: where subscriptions start, what they protect, and how skips are counted.
 
+use mq_broker::config::PortSection;
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::message_admin_client::MessageAdminClient;
 use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
@@ -13,7 +14,7 @@ use mq_remoting::{Client, Frame, request, response};
 
 use super::offsets::{commit, offset, query, reset};
 use super::pulling::{code, heartbeat, outcome, produce, put_topic, started};
-use super::support::{connect, ok, pull, send};
+use super::support::{bodies, connect, ok, pull, records, send};
 use crate::support::{self, OK, admin, channel, message, receive, stop, wait_for_leader, wait_until};
 
 const ALL: (&str, &str, u64) = ("TAG", "*", 1);
@@ -22,6 +23,17 @@ fn lite_heartbeat(model: &str) -> Frame {
     let push = heartbeat("lite-1", model, ALL);
     let body = String::from_utf8_lossy(&push.body).replace("PASSIVELY", "ACTIVELY");
     push.with_body(body)
+}
+
+fn heartbeat_by_time() -> Frame {
+    let push = heartbeat("push-1", "CLUSTERING", ALL);
+    let body = String::from_utf8_lossy(&push.body).replace("LAST_OFFSET", "TIMESTAMP");
+    push.with_body(body)
+}
+
+/// Store times have a resolution of 1 ms.
+async fn next_store_time() {
+    tokio::time::sleep(std::time::Duration::from_millis(5)).await;
 }
 
 fn lite_pull(offset: u64, batch: u32) -> Frame {
@@ -191,8 +203,7 @@ async fn a_group_that_starts_at_the_end_gets_everything_since_its_first_heartbea
         ok(client, send("t", 0, vec![0; 8 << 10], &[])).await;
     }
     assert!(purge(config, "").await > 0);
-    // Store times have a resolution of 1 ms.
-    tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    next_store_time().await;
     ok(client, heartbeat("lite-1", "CLUSTERING", ALL)).await;
     produce(client, &["a", "b"]).await;
     assert_eq!(balance(config, "", "g").await, Some([2, 0, 0]));
@@ -215,6 +226,78 @@ async fn a_group_that_starts_at_the_end_gets_everything_since_its_first_heartbea
     assert!(min > 0);
     assert_eq!(offset(client, query("g").with("queueId", 1)).await, min);
     assert_eq!(balance(config, "", "g").await, Some([30 - min, min, 0]));
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_group_starts_at_its_time_and_never_after_its_first_heartbeat() {
+    let (_env, configs, brokers) = started(3).await;
+    let (config, client) = (&configs[0], &mut connect(&configs[0]).await);
+    let queues = |count| PutTopicRequest { name: "t".into(), queues: Some(count), ..Default::default() };
+    assert_eq!(admin(config).put_topic(queues(2)).await.expect("a response").into_inner().code, OK);
+    ok(client, send("t", 1, "old", &[])).await;
+    produce(client, &["old"; 10]).await;
+    next_store_time().await;
+    produce(client, &["a", "b"]).await;
+    let time = records(&ok(client, pull("TOOLS_CONSUMER", "t", 0, 10, 0)).await)[0].store_timestamp;
+    next_store_time().await;
+    ok(client, heartbeat_by_time()).await;
+    assert_eq!(balance(config, "", "g").await, Some([0, 0, 0]));
+    let follower = (wait_for_leader(&brokers).await + 1) % 3;
+    support::make_leader(&configs, &brokers, follower).await;
+
+    assert_eq!(code(client, query("g")).await, response::QUERY_NOT_FOUND);
+    let search = Frame::request(request::SEARCH_OFFSET_BY_TIMESTAMP).with("topic", "t").with("queueId", 0);
+    assert_eq!(offset(client, search.with("timestamp", time)).await, 10);
+    assert_eq!(bodies(&ok(client, pull("g", "t", 0, 10, 0)).await), ["a", "b"]);
+    assert_eq!(balance(config, "", "g").await, Some([2, 0, 0]));
+
+    // It restarts with a later time, before it has pulled from the second queue and a new one.
+    assert_eq!(admin(config).put_topic(queues(3)).await.expect("a response").into_inner().code, OK);
+    for queue in [1, 2] {
+        ok(client, send("t", queue, "new", &[])).await;
+    }
+    let client = &mut connect(config).await;
+    ok(client, heartbeat_by_time()).await;
+    assert_eq!(offset(client, query("g")).await, 10);
+    assert_eq!(outcome(client, pull("g", "t", 1, 2, 0)).await, (response::PULL_OFFSET_MOVED, 1));
+    assert_eq!(offset(client, query("g").with("queueId", 2)).await, 0);
+    assert_eq!(balance(config, "", "g").await, Some([4, 0, 0]));
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_by_time_applies_to_all_broker_groups_and_only_once() {
+    let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let config = &mut support::two_groups(dir.path());
+    let port = PortSection { group: "broker-a".into(), listen: config.api_listen.clone(), advertise: None };
+    config.remoting.port.push(port);
+    let brokers = start_small(config).await;
+    create_copy(config, "broker-b").await;
+    support::Client::for_node(config).store(message("t", "old")).await;
+    create_copy(config, "broker-a").await;
+    let client = &mut connect(config).await;
+    produce(client, &["old"]).await;
+    next_store_time().await;
+    ok(client, heartbeat_by_time()).await;
+    wait_until("the copy has the subscription", async || balance(config, "broker-b", "g").await.is_some())
+        .await;
+    produce(client, &["new"]).await;
+    assert_eq!(balance(config, "broker-a", "g").await, Some([1, 0, 0]));
+    assert_eq!(balance(config, "broker-b", "g").await, Some([0, 0, 0]));
+
+    let end = EndSubscriptionRequest {
+        group: "broker-a".into(),
+        consumer_group: "g".into(),
+        topic: "t".into(),
+        ..Default::default()
+    };
+    SubscriptionAdminClient::new(channel(&config.api_listen))
+        .end_subscription(end)
+        .await
+        .expect("a response");
+    ok(client, heartbeat_by_time()).await;
+    assert_eq!(offset(client, query("g")).await, 0);
     stop(brokers).await;
 }
 

@@ -7,7 +7,7 @@ use clap::builder::{BoolishValueParser, NonEmptyStringValueParser};
 use futures::stream::{self, StreamExt as _};
 use mq_client::admin::cluster::Gaps;
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::cluster::{GetConsumerProgressRequest, QueueLag, SkippedMessages};
+use mq_protocol::cluster::{ConsumerProblem, GetConsumerProgressRequest, QueueLag, SkippedMessages};
 use mq_protocol::names::resource_key;
 use serde_json::{Value, json};
 
@@ -44,9 +44,35 @@ struct Queue {
     age_ms: Option<u64>,
 }
 
-/// The queues by consumer group and topic, and what each broker group reports as skipped for such a pair.
+/// The queues by consumer group and topic, what each broker group reports as skipped for such a pair, and the problems of each
+/// consumer group.
 #[derive(Default)]
-struct Report(BTreeMap<Name, BTreeMap<Name, Vec<Queue>>>, BTreeMap<(Name, Name), Vec<SkippedMessages>>);
+struct Report(
+    BTreeMap<Name, BTreeMap<Name, Vec<Queue>>>,
+    BTreeMap<(Name, Name), Vec<SkippedMessages>>,
+    BTreeMap<Name, Problems>,
+);
+
+/// The problems that broker groups report for one consumer group, each kind and topic once.
+#[derive(Default)]
+pub(crate) struct Problems(BTreeMap<(String, String), ConsumerProblem>);
+
+impl Problems {
+    pub(crate) fn add(&mut self, problems: impl IntoIterator<Item = ConsumerProblem>) {
+        self.0.extend(problems.into_iter().map(|one| ((one.kind.clone(), one.topic.clone()), one)));
+    }
+
+    pub(crate) fn as_json(&self) -> Value {
+        let describe = |ConsumerProblem { kind, topic, description }: &ConsumerProblem| json!({ "kind": kind, "topic": Some(topic).filter(|name| !name.is_empty()), "description": description });
+        self.0.values().map(describe).collect()
+    }
+
+    pub(crate) fn print(&self, group: &str) -> CliResult {
+        let line =
+            |one: &ConsumerProblem| format!("Problem in {group}: {}", printable::text(&one.description));
+        self.0.values().map(line).try_for_each(output::line)
+    }
+}
 
 impl Report {
     fn skipped(&self, consumer: &Name, topic: &Name) -> SkippedMessages {
@@ -55,6 +81,9 @@ impl Report {
 
     fn merge(&mut self, other: Self) {
         other.1.into_iter().for_each(|(names, skipped)| self.1.entry(names).or_default().extend(skipped));
+        for (consumer, problems) in other.2 {
+            self.2.entry(consumer).or_default().add(problems.0.into_values());
+        }
         for (consumer, topics) in other.0 {
             let known = self.0.entry(consumer).or_default();
             topics.into_iter().for_each(|(topic, queues)| known.entry(topic).or_default().extend(queues));
@@ -112,6 +141,9 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ProgressArguments) 
     }
     if !options.json {
         print_skipped(&report)?;
+        for ((namespace, name), problems) in &report.2 {
+            problems.print(&resource_key(namespace, name))?;
+        }
     }
     output::check_complete(&gaps)
 }
@@ -169,6 +201,7 @@ async fn fetch(admin: &Admin, mut request: GetConsumerProgressRequest) -> Result
         let page = admin.get_consumer_progress(request.clone()).await?;
         for consumer in page.consumer_groups {
             let consumer_name = (consumer.namespace, consumer.name);
+            report.2.entry(consumer_name.clone()).or_default().add(consumer.problems);
             let topics = report.0.entry(consumer_name.clone()).or_default();
             for topic in consumer.topics {
                 let queues = topic.queues.into_iter().map(|lag| Queue {
@@ -252,8 +285,9 @@ fn as_json(report: &Report, gaps: &Gaps, with_clients: bool) -> Value {
     };
     let consumers = report.0.iter().map(|(consumer @ (namespace, name), topics)| {
         let all: Vec<_> = topics.iter().map(|entry| topic(consumer, entry)).collect();
+        let problems = report.2.get(consumer).map_or_else(|| json!([]), Problems::as_json);
         Total::of(topics.values().flatten())
-            .added_to(json!({ "namespace": namespace, "group": name, "topics": all }))
+            .added_to(json!({ "namespace": namespace, "group": name, "topics": all, "problems": problems }))
     });
     let value = json!({ "groups": consumers.collect::<Vec<_>>(), "missing_broker_groups": gaps.names() });
     Total::of(report.0.values().flat_map(BTreeMap::values).flatten()).added_to(value)

@@ -7,7 +7,7 @@ use mq_protocol::cluster::{ExplainMessageRequest, Explanation, SkippedMessages};
 use mq_protocol::v2::Code;
 use serde_json::{Value, json};
 
-use crate::consumer_progress::skipped_json;
+use crate::consumer_progress::{Problems, skipped_json};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::{output, printable};
@@ -57,8 +57,10 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
     let skipped: SkippedMessages =
         survey.found.iter().filter_map(|(_, response)| response.as_ref().ok()?.skipped).sum();
     let (mut messages, mut more, mut purged) = (Vec::new(), false, false);
+    let mut problems = Problems::default();
     for (group, response) in survey.found {
         let response = response?;
+        problems.add(response.problems);
         (more, purged) = (more || response.more, purged || response.purged);
         messages.extend(response.messages.into_iter().map(|message| (group.clone(), message)));
     }
@@ -66,10 +68,11 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ExplainArguments) -
     if options.json {
         let (all, missing): (Vec<_>, _) = (messages.iter().map(as_json).collect(), survey.gaps.names());
         printable::json(
-            &json!({ "messages": all, "more": more, "purged": purged, "skipped": skipped_json(skipped), "missing_broker_groups": missing }),
+            &json!({ "messages": all, "more": more, "purged": purged, "skipped": skipped_json(skipped), "problems": problems.as_json(), "missing_broker_groups": missing }),
         )?;
     } else {
         print(&messages, more)?;
+        problems.print(&arguments.group)?;
     }
     if !messages.is_empty() {
         return output::check_complete(&survey.gaps);

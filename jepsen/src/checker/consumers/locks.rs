@@ -19,6 +19,8 @@ use crate::history::{History, Operation, Outcome, queues};
 
 /// Clocks of different machines run at slightly different speeds.
 const SLACK_NS: u64 = nanos(Duration::from_millis(500));
+/// How long a broker keeps the grant of a slow request for its retry.
+const LATE_GRANT: Duration = Duration::from_secs(15);
 const REJECTIONS_MIN: usize = 10;
 
 /// A lock request for one queue that may have taken effect.
@@ -90,11 +92,16 @@ impl<'a> Lock<'a> {
     }
 
     /// Returns the time until which a granted lock is certainly held. The broker ignores earlier releases that
-    /// arrive late.
+    /// arrive late. A retry can get the grant of a request that had timed out, whose lease began earlier.
     fn held_until(&self, grant: &Request<'_>) -> u64 {
+        let earlier =
+            &self.requests[..self.requests.partition_point(|other| other.op.start < grant.op.start)];
+        let recent =
+            earlier.iter().rev().take_while(|other| grant.op.start - other.op.start < nanos(LATE_GRANT));
+        let attempts = recent.filter(|other| other.client == grant.client && other.granted.is_none());
+        let renewed = attempts.map(|attempt| attempt.op.start).fold(grant.op.start, u64::min);
         let released = self.releases_from(grant.client, grant.op.start).first();
-        (grant.op.start + nanos(LOCK_LEASE) - SLACK_NS)
-            .min(released.map_or(u64::MAX, |release| release.start))
+        (renewed + nanos(LOCK_LEASE) - SLACK_NS).min(released.map_or(u64::MAX, |release| release.start))
     }
 
     /// Returns the time by which a lock from this request is certainly gone. Lease time may stand still until

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::QueueMember;
+use mq_protocol::cluster::{GetConsumerProgressRequest, GetConsumerProgressResponse, QueueMember};
 use mq_protocol::v2::MessageType;
 use mq_remoting::{Frame, request, response};
 use serde_json::{Value, json};
@@ -87,6 +87,50 @@ pub(super) async fn rebalancing(c: &mut Actor) -> Step {
         }
         settled => settled,
     }
+}
+
+/// Sends heartbeats until the lag in the actor's topic and the kinds of its problems are as expected.
+async fn expect_report(c: &mut Actor, members: &mut [&mut Actor], expected: (u64, &[&str])) -> Step {
+    loop {
+        for member in &mut *members {
+            member.join(Member::default()).await?;
+        }
+        let request = GetConsumerProgressRequest {
+            group: c.broker_group(),
+            consumer_group: c.group.clone(),
+            topic: c.topic.clone(),
+            ..Default::default()
+        };
+        let response: GetConsumerProgressResponse =
+            c.rpc("MessageAdmin/GetConsumerProgress", Retry::Safe, request).await?;
+        let group = response.consumer_groups.into_iter().next().unwrap_or_default();
+        let lag: u64 = group.topics.iter().flat_map(|topic| &topic.queues).map(|queue| queue.lag).sum();
+        let problems = group.problems.iter().filter(|problem| problem.topic == c.topic);
+        let kinds = Vec::from_iter(problems.map(|problem| problem.kind.as_str()));
+        if (lag, &kinds[..]) == expected {
+            return Ok(());
+        }
+        c.wait(format!("the lag and problems {expected:?}; they are {lag} and {kinds:?}")).await?;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Members with different topics are reported, and a topic has a lag only while one of them subscribes to it.
+pub(super) async fn changed_topics(c: &mut Actor) -> Step {
+    c.create(MessageType::Normal, 2).await?;
+    let (mut reader, mut other) = (c.fork(), c.fork_topic(format!("{}-other", c.topic)));
+    other.create(MessageType::Normal, 2).await?;
+    reader.reconnect();
+    other.reconnect();
+    reader.join(Member::default()).await?;
+    c.append(0, 5).await?;
+    expect_report(c, &mut [&mut reader, &mut other], (5, &["different_topics"])).await?;
+    reader.topic.clone_from(&other.topic);
+    c.interlude().await;
+    expect_report(c, &mut [&mut reader, &mut other], (0, &["dropped_topic"])).await?;
+    reader.topic.clone_from(&c.topic);
+    other.topic.clone_from(&c.topic);
+    expect_report(c, &mut [&mut reader, &mut other], (5, &[])).await
 }
 
 /// Returns the queues that a lock request got.

@@ -6,6 +6,7 @@ use mq_protocol::cluster::{PutSubscriptionGroupRequest, QueuePosition};
 use mq_protocol::v2::{MessageType, QueryOffsetPolicy};
 use mq_remoting::{Frame, request, response};
 use rand::Rng;
+use serde_json::json;
 
 use crate::rpc::wire::Dialect;
 use crate::workload::actor::{Actor, Member, Pull, Retry, Step, Stop, rejected, require, same};
@@ -197,6 +198,42 @@ pub(super) async fn time_search(c: &mut Actor) -> Step {
         }
     }
     c.consume(&[0, 1].map(|queue| c.stored(queue).split_off(offsets[queue as usize] as usize)).concat()).await
+}
+
+/// A new push consumer may start at a time of its choice, but not after a message that followed its first heartbeat.
+pub(super) async fn start_by_time(c: &mut Actor) -> Step {
+    c.create(MessageType::Normal, 2).await?;
+    c.append(1, MESSAGES as usize).await?;
+    c.append(0, 3).await?;
+    // The subscription must begin in a later millisecond.
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    let consumer = json!({
+        "groupName": c.group, "consumeFromWhere": "CONSUME_FROM_TIMESTAMP", "subscriptionDataSet": [{ "topic": c.topic }],
+    });
+    let heartbeat = Frame::request(request::HEART_BEAT)
+        .with_json(&json!({ "clientID": c.id, "consumerDataSet": [consumer] }));
+    c.remoting(Retry::Unsafe, heartbeat.clone(), &[]).await?;
+    c.link().greeting = Some(heartbeat.clone());
+    c.append(0, 2).await?;
+    c.interlude().await;
+    c.remoting(Retry::Unsafe, heartbeat, &[]).await?;
+    c.unless_rewound()?;
+    let query = c.request(request::QUERY_CONSUMER_OFFSET, 1);
+    if c.remoting(Retry::Safe, query, &[response::QUERY_NOT_FOUND]).await?.code != response::QUERY_NOT_FOUND {
+        // A clock that is behind, or a lower feature level, makes the group start earlier.
+        return Err(Stop::Abandoned("the broker has chosen the start".into()));
+    }
+    let pull = Pull { remoting: true, batch: 32, ..Pull::default() };
+    let start = c.progress().await?.queues.get(1).map_or(0, |queue| queue.consumer_offset);
+    c.expect_pulled(Pull { queue: 1, offset: start.saturating_sub(2), ..pull }).await?;
+    let late = c.pull(Pull { offset: 5, ..pull }).await?;
+    require!(
+        late.moved && late.next <= 3,
+        "lost",
+        "a start after the first heartbeat continues at {}",
+        late.next
+    );
+    same("skipped messages", c.progress().await?.skipped.unwrap_or_default(), Default::default())
 }
 
 /// A commit of the Rust pull consumer only raises an offset, and never undoes a reset.

@@ -1,4 +1,5 @@
 import java.util.List;
+import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 
 /** What an application sees when the cluster rejects its requests. */
@@ -14,6 +15,16 @@ final class DeniedCase {
         String detail = "forbidden topic: " + rejection(c.producer(), forbidden) + "; wrong secret: " + rejection(impostor, topic);
         c.expectStored(topic, List.of());
         return detail;
+    }
+
+    static String subscription(Case c) throws Exception {
+        String topic = c.topic(), forbidden = "forbidden-" + c.uniqueName();
+        c.cluster.createTopic(forbidden);
+        List<String> sent = c.fill(topic, "permitted", 2);
+        DefaultMQPushConsumer consumer = c.push(c.group(), topic);
+        consumer.subscribe(forbidden, "*");
+        Case.expectExactly(consumer, Case.listen(consumer), sent);
+        return sent.size() + " messages of the permitted topic";
     }
 
     /** If a name server rejects the route lookup, send() reports only that there is no route. The lookup itself gives the reason. */

@@ -72,6 +72,7 @@ public final class Main {
         all.put("sql_filter", PushCases::sqlFilter);
         all.put("sql_invalid", PushCases::invalidSql);
         all.put("rebalance", PushCases::rebalance);
+        all.put("rebalance_at_start", PushCases::startTogether);
         all.put("orderly", OrderlyCases::order);
         all.put("orderly_locks", OrderlyCases::locks);
         all.put("lite_pull_subscribe", PullCases::liteSubscribe);
@@ -82,9 +83,11 @@ public final class Main {
         all.put("consume_from_first", OffsetCases::fromFirst);
         all.put("consume_from_last", OffsetCases::fromLast);
         all.put("consume_from_timestamp", OffsetCases::fromTimestamp);
+        all.put("consume_from_timestamp_once", OffsetCases::fromTimestampOnce);
         all.put("restart", OffsetCases::restart);
         all.put("reset_stopped", OffsetCases::resetStopped);
         if (Credentials.USER != null) all.put("denied", DeniedCase::run);
+        if (Credentials.USER != null) all.put("denied_subscription", DeniedCase::subscription);
         if (version.equals("4.9.4")) all.keySet().retainAll(CASES_OF_4_9_4);
         return all;
     }

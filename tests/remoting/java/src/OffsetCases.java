@@ -46,7 +46,24 @@ final class OffsetCases {
         return "broadcasting skipped " + old.size() + " messages, clustering none";
     }
 
-    /** Broadcasts, for the reason given at fromLast. */
+    /** The time applies to the group's first start. RocketMQ delivers all 12 messages there, for the reason given at fromLast. */
+    static String fromTimestampOnce(Case c) throws Exception {
+        String topic = c.topic(), group = c.group();
+        c.spread(topic, Messages.numbered("old", 10));
+        for (String round : List.of("first", "restarted")) {
+            long time = timeBoundary();
+            List<String> fresh = c.spread(topic, Messages.numbered(round, 2));
+            DefaultMQPushConsumer consumer = c.push(group, topic);
+            consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_TIMESTAMP);
+            consumer.setConsumeTimestamp(UtilAll.timeMillisToHumanString3(round.equals("first") ? time : timeBoundary()));
+            Inbox inbox = Case.listen(consumer);
+            c.awaitCommitted(group, topic);
+            Case.expectExactly(consumer, inbox, fresh);
+        }
+        return "2 of 12 messages, and none skipped after a restart with a later time";
+    }
+
+    /** Broadcasts, so the client alone chooses its start. */
     static String fromTimestamp(Case c) throws Exception {
         String topic = c.topic();
         List<String> old = c.fill(topic, "old", 3);

@@ -161,6 +161,28 @@ final class PushCases {
         return System.currentTimeMillis() - start;
     }
 
+    /** Only an idle machine rebalances before the first send arrives, so any other waits for that. */
+    static String startTogether(Case c) throws Exception {
+        String topic = c.topic(), group = c.group();
+        c.producer().fetchPublishMessageQueues(topic);
+        List<DefaultMQPushConsumer> consumers = List.of(c.push(group, topic), c.push(group, topic), c.push(group, topic));
+        Inbox all = new Inbox();
+        long start = System.currentTimeMillis();
+        for (DefaultMQPushConsumer consumer : consumers) {
+            consumer.registerMessageListener(all.concurrently());
+            consumer.start();
+        }
+        long millis = System.currentTimeMillis() - start;
+        if (!"1".equals(System.getenv("MQ_SPEED_BOUNDS"))) awaitBalance(c, topic, consumers, NOTIFIED_SECONDS);
+        List<String> sent = c.spread(topic, Messages.numbered("together", 100));
+        all.await(sent);
+        awaitBalance(c, topic, consumers, NOTIFIED_SECONDS);
+        c.awaitCommitted(group, topic);
+        consumers.forEach(DefaultMQPushConsumer::shutdown);
+        Check.sameElements("received messages", sent, all.bodies());
+        return "started within " + millis + " ms, " + all.bodies().size() + " deliveries";
+    }
+
     /** One consumer, then three, then two. The offsets are committed before each change, so nothing may be redelivered. */
     static String rebalance(Case c) throws Exception {
         String topic = c.topic(), group = c.group();

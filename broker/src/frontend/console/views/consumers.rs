@@ -39,7 +39,7 @@ pub(super) fn lag_chart(session: &Session) -> Markup {
 
 pub(super) async fn list(session: &Session) -> Result<Page> {
     let params = &session.params;
-    let Progress { groups, gaps } = match session.progress(&GetConsumerProgressRequest::default()).await {
+    let Progress { groups, gaps, .. } = match session.progress(&GetConsumerProgressRequest::default()).await {
         Err(error) if error.code == ErrorCode::Forbidden => {
             let form = open_by_name(params, "/consumer", ("group", "Consumer group"));
             return Ok(Page::fixed(TITLE, form).with_error(&error));
@@ -114,7 +114,9 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         session.progress(&request),
         clients::section(session, "Consumers", &group.namespace, Of::SubscriptionGroup(group.name.clone())),
     );
-    let Progress { mut groups, gaps } = progress?;
+    let Progress { mut groups, mut problems, gaps } = progress?;
+    let problems = problems.remove(&name).unwrap_or_default().into_values();
+    let notices = Vec::from_iter(gaps.into_iter().chain(problems));
     let (queues, samples) = (groups.remove(&name).unwrap_or_default(), session.history.of(&name));
     let totals = Totals::of(&queues);
     let figures = [
@@ -129,7 +131,7 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         Series::rate("Consumed", &samples, |sample| sample.arrived.saturating_sub(sample.lag)),
     ];
     let body = html! {
-        (warnings(&gaps))
+        (warnings(&notices))
         (tiles(&figures))
         div.columns {
             (card("Lag", chart::lines("Unacknowledged messages", &lag)))

@@ -8,7 +8,7 @@ use mq_node::Throttle;
 use mq_protocol::cluster::consumer_registration::Style;
 use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
 use mq_protocol::names;
-use mq_remoting::{Frame, Rejection};
+use mq_remoting::{Frame, Rejection, request};
 
 use super::bodies::{Consumer, Heartbeat, parse, quote};
 use super::disconnect;
@@ -27,7 +27,8 @@ const GROUPS_MAX: usize = 1_024;
 const PRODUCER_GROUP_BYTES_MAX: usize = 255;
 const CONCURRENT_GROUPS: usize = 16;
 /// A new push consumer sends a heartbeat to every broker and then rebalances. If it rebalances sooner, Java drops the
-/// heartbeat with its next subscription version. Shorter than the delay with which the leader repeats a notice.
+/// heartbeat with its next subscription version. So it gets no notice until [`observe`] sees its rebalance, or for this
+/// long, which is shorter than the delay with which the leader repeats a notice.
 const STARTING: Duration = Duration::from_millis(900);
 
 /// Limits the warnings about failed registrations, by client.
@@ -85,6 +86,14 @@ pub(crate) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     // Go does not unregister a consumer that stops. Its group is only missing from later heartbeats.
     let register = async { if consumers.is_empty() { Ok(response()) } else { call.on_leader().await } };
     tokio::join!(register, disconnect::report(call, &previous_id, &dropped)).0
+}
+
+/// Ends a consumer's start when it begins to rebalance. The response to that request has every earlier change of the
+/// members, and this connection brings the notice of every later one.
+pub(crate) fn observe(code: i32, session: &Session) {
+    if matches!(code, request::GET_CONSUMER_LIST_BY_GROUP | request::QUERY_ASSIGNMENT) {
+        *session.starting_until.lock() = None;
+    }
 }
 
 /// Describes the sender for listings and metrics.

@@ -1,11 +1,47 @@
 //! Queue locks for ordered consumers.
 
-use mq_remoting::Frame;
-use serde_json::json;
+mod attempts;
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use mq_remoting::server::Link;
+use mq_remoting::{Frame, request};
+use mq_runtime::tasks::OnError;
+use serde_json::{Value, json};
+
+pub(crate) use self::attempts::Attempts;
 use super::bodies::{Locks, Queue, parse};
 use crate::frontend::remoting::{Call, Leader, Result};
 use crate::service::data::{LockRequest, MemberId};
+
+/// How long a lock may take for the clients that wait for 1 s.
+const PATIENCE: Duration = Duration::from_millis(850);
+
+/// Starts a lock request on the node that has the connection.
+pub(crate) fn start(call: Call, attempts: &Attempts, link: &Link) -> BoxFuture<'static, Result<Frame>> {
+    let (service, link) = (Arc::clone(call.service()), link.clone());
+    let patience = matches!(call.request.language, "JAVA" | "GO" | "CPP").then_some(PATIENCE);
+    let (body, request) = (call.request.body.clone(), call.request.clone());
+    let ask_to_retry = move || {
+        if let Ok(Locks { consumer_group, .. }) = parse(&request) {
+            link.notify(
+                Frame::request(request::NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", consumer_group),
+            );
+        }
+    };
+    let locking = Box::pin(async move { call.on_leader().await });
+    let (response, task) = attempts.start(body, patience, locking, ask_to_retry);
+    if let Some(task) = task {
+        service.tasks.spawn("lock queues", OnError::Log, task);
+    }
+    response
+}
+
+fn is_grant(response: &Frame) -> bool {
+    response.json::<Value>().is_ok_and(|body| !body["lockOKMQSet"][0].is_null())
+}
 
 /// Returns the request for the queues that can belong to this broker group, and those queues as the client sent them.
 fn decode(call: &Call) -> Result<(LockRequest, Vec<Queue>)> {

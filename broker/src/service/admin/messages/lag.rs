@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mq_protocol::cluster::{
-    ConsumerGroupLag, GetConsumerProgressRequest, GetConsumerProgressResponse, TopicLag,
+    ConsumerGroupLag, ConsumerProblem, GetConsumerProgressRequest, GetConsumerProgressResponse, QueueLag,
+    TopicLag,
 };
 use mq_store::QueueId;
 
@@ -14,6 +15,7 @@ use super::{blocking, check_deadline, find_topic};
 use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::service::admin::{AdminService, ok};
+use crate::service::members::Diagnosis;
 use crate::state::keys::ProgressKey;
 use crate::state::{SubscriptionGroup, Topic};
 
@@ -24,7 +26,9 @@ const CLIENTS_PER_QUEUE: usize = 4;
 /// A consumer group with those of its topics that are on the page.
 struct Row {
     consumer: Arc<SubscriptionGroup>,
-    topics: Vec<Arc<Topic>>,
+    /// Each with whether the group has dropped it.
+    topics: Vec<(Arc<Topic>, bool)>,
+    problems: Vec<ConsumerProblem>,
     /// `None` unless the request asks for clients.
     clients: Option<Vec<Consumer>>,
 }
@@ -63,7 +67,7 @@ impl AdminService {
             consumer.id >= first.0 && (namespace.is_empty() || consumer.namespace == *namespace)
         });
         consumers.sort_unstable_by_key(|consumer| consumer.id);
-        let mut consumed = self.consumed_topics(view);
+        let (mut consumed, diagnosis) = (self.consumed_topics(view), Diagnosis::new(&self.broker));
         let (mut rows, mut queues) = (Vec::new(), 0);
         for consumer in consumers {
             let mut ids = consumed.remove(&consumer.id).unwrap_or_default();
@@ -78,7 +82,10 @@ impl AdminService {
             }
             queues += 1;
             let clients = request.with_clients.then(|| self.consumers(view, &consumer));
-            let (id, mut row) = (consumer.id, Row { consumer, topics: Vec::new(), clients });
+            let mut problems = diagnosis.problems(open, &consumer);
+            problems
+                .retain(|problem| topic.is_empty() || problem.topic.is_empty() || problem.topic == *topic);
+            let (id, mut row) = (consumer.id, Row { consumer, topics: Vec::new(), problems, clients });
             for topic in
                 ids.into_iter().filter(|topic| (id, *topic) >= first).filter_map(|id| view.topic_by_id(id))
             {
@@ -87,7 +94,9 @@ impl AdminService {
                     return Ok((rows, format!("{id}:{}", topic.id)));
                 }
                 queues += topic.queues;
-                row.topics.push(topic);
+                let is_dropped = diagnosis.has_dropped(view, &row.consumer, &topic);
+                row.problems.extend(is_dropped.then(|| Diagnosis::dropped(&topic)));
+                row.topics.push((topic, is_dropped));
             }
             rows.push(row);
         }
@@ -108,11 +117,14 @@ fn parse_token(token: &str) -> Result<(u32, u32), InvalidRequest> {
 fn measure(group: &BrokerGroup, row: &Row, deadline: Instant) -> Result<ConsumerGroupLag, BrokerError> {
     let (open, consumer) = (group.open()?, &row.consumer);
     let mut topics = Vec::new();
-    for topic in &row.topics {
+    for (topic, is_dropped) in &row.topics {
         let mut queues = Vec::new();
         for queue in (0..topic.queues).map(|queue| QueueId::new(topic.id, topic.incarnation, queue)) {
             check_deadline("reading consumer progress", deadline)?;
             let mut lag = open.consumer.queue_lag(consumer, queue)?;
+            if *is_dropped {
+                lag = QueueLag { lag: 0, in_flight: 0, oldest_store_time: None, ..lag };
+            }
             if let Some(clients) = &row.clients {
                 let holder = open
                     .view
@@ -128,14 +140,15 @@ fn measure(group: &BrokerGroup, row: &Row, deadline: Instant) -> Result<Consumer
             skipped: open.view.skipped_by(consumer, topic),
         });
     }
-    Ok(ConsumerGroupLag { namespace: consumer.namespace.clone(), name: consumer.name.clone(), topics })
+    let (namespace, name) = (consumer.namespace.clone(), consumer.name.clone());
+    Ok(ConsumerGroupLag { namespace, name, topics, problems: row.problems.clone() })
 }
 
 /// Returns the consumers of a queue that is not locked. Several remoting consumers divide the queues without telling the
-/// broker.
+/// broker, and those that do not subscribe to the topic get a share too.
 fn readers(clients: &[Consumer], topic: &Topic) -> Vec<String> {
     let mut readers: Vec<_> = clients.iter().filter(|client| client.filter(topic).is_some()).collect();
-    if readers.len() > 1 {
+    if readers.len() > 1 || clients.iter().filter(|client| client.kind != Kind::Grpc).count() > 1 {
         readers.retain(|client| client.kind != Kind::Remoting);
     }
     readers.into_iter().take(CLIENTS_PER_QUEUE).map(|client| client.id.clone()).collect()

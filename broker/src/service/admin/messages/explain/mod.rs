@@ -12,16 +12,17 @@ use std::time::Instant;
 
 use mq_protocol::cluster::explain_message_request::By;
 use mq_protocol::cluster::explanation::State;
-use mq_protocol::cluster::{ExplainMessageRequest, ExplainMessageResponse, Explanation};
+use mq_protocol::cluster::{ConsumerProblem, ExplainMessageRequest, ExplainMessageResponse, Explanation};
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_store::QueueId;
 
 use self::trail::{Item, Trail};
 use super::consumers::Consumer;
 use super::{blocking, check_key, find_topic};
-use crate::group::BrokerGroup;
+use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::service::admin::{AdminService, ok};
+use crate::service::members::Diagnosis;
 use crate::state::{StateView, SubscriptionGroup, Topic};
 
 const MESSAGES_MAX: usize = 32;
@@ -52,6 +53,7 @@ impl AdminService {
                 retries: own_topic(RETRY_PREFIX),
                 dead_letters: own_topic(DEAD_LETTER_PREFIX),
                 clients: self.consumers(&view, &consumer),
+                problems: self.problems_in(group.open()?, &consumer, &topic),
                 now: self.broker.clock.wall_ms(),
                 lease_now: group.raft.lease_now(),
                 by: by.clone(),
@@ -68,6 +70,20 @@ impl AdminService {
             absence.filter(|_| response.messages.is_empty()).map_or(Ok(response), Err)
         };
         self.on_any_leader(cx, &request.group, request, explain).await
+    }
+
+    /// Returns the problems of a group's consumers that concern a topic.
+    fn problems_in(
+        &self,
+        open: &OpenState,
+        group: &SubscriptionGroup,
+        topic: &Topic,
+    ) -> Vec<ConsumerProblem> {
+        let diagnosis = Diagnosis::new(&self.broker);
+        let mut problems = diagnosis.problems(open, group);
+        problems.retain(|problem| problem.topic.is_empty() || problem.topic == topic.name);
+        problems.extend(diagnosis.has_dropped(&open.view, group, topic).then(|| Diagnosis::dropped(topic)));
+        problems
     }
 }
 
@@ -90,6 +106,7 @@ struct Inquiry {
     retries: Option<Arc<Topic>>,
     dead_letters: Option<Arc<Topic>>,
     clients: Vec<Consumer>,
+    problems: Vec<ConsumerProblem>,
     now: u64,
     lease_now: u64,
     deadline: Instant,
@@ -117,6 +134,7 @@ impl Inquiry {
             more,
             purged,
             skipped: self.view.skipped_by(&self.consumer, &self.topic),
+            problems: self.problems.clone(),
         })
     }
 

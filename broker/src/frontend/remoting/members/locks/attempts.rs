@@ -1,0 +1,197 @@
+//! The lock requests of one connection, which can outlast the client's timeout.
+//!
+//! After a timeout, Java 4 closes the connection and leaves the queue alone until its next rebalance, 20 s later. So a slow
+//! request gets an error in time and continues. The client is then told to rebalance, and its retry gets the late grant.
+//!
+//! Invariant: a grant is replicated before a client sees it, and is not reused after the client has sent an unlock.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, ready};
+use mq_remoting::{Frame, JSON_BODY_BYTES_MAX, Rejection, response};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::frontend::remoting::Result;
+
+/// How long after its request a late grant can be claimed. A lock lasts 60 s, and a client relies on it for 30 s.
+const CLAIM_WITHIN: Duration = Duration::from_secs(15);
+
+enum State {
+    Running,
+    /// The client has got an error.
+    Late,
+    Granted(Frame),
+    Ended,
+}
+
+struct Attempt {
+    body: Bytes,
+    started: Instant,
+    state: Mutex<State>,
+    ended: CancellationToken,
+}
+
+#[derive(Default)]
+pub(crate) struct Attempts(Mutex<Vec<Arc<Attempt>>>);
+
+/// The outcome is unknown, which `SYSTEM_BUSY` would deny.
+fn pending() -> Result<Frame> {
+    Err(Rejection::new(response::SYSTEM_ERROR, "the lock is not replicated yet; retry the request").into())
+}
+
+impl Attempts {
+    /// Returns the response to a lock request, and the task that produces it, if any. The task calls `on_late` after a
+    /// `locking` that has taken longer than `patience`.
+    pub(super) fn start(
+        &self,
+        body: Bytes,
+        patience: Option<Duration>,
+        locking: BoxFuture<'static, Result<Frame>>,
+        on_late: impl FnOnce() + Send + 'static,
+    ) -> (BoxFuture<'static, Result<Frame>>, Option<BoxFuture<'static, ()>>) {
+        let mut attempts = self.0.lock();
+        let (mut earlier, mut is_slow) = (None, false);
+        attempts.retain(|attempt| match &*attempt.state.lock() {
+            State::Running => true,
+            State::Late => {
+                is_slow = true;
+                if attempt.body == body {
+                    earlier.get_or_insert_with(pending);
+                }
+                true
+            }
+            State::Granted(_) if attempt.started.elapsed() >= CLAIM_WITHIN => false,
+            State::Granted(grant) if attempt.body == body => {
+                earlier = Some(Ok(grant.clone()));
+                false
+            }
+            State::Granted(_) => true,
+            State::Ended => false,
+        });
+        if let Some(result) = earlier {
+            return (ready(result).boxed(), None);
+        }
+        let bytes: usize = attempts.iter().map(|attempt| size_of::<Attempt>() + attempt.body.len()).sum();
+        if bytes > JSON_BODY_BYTES_MAX {
+            let text =
+                format!("pending lock requests take {bytes} bytes, the limit is {JSON_BODY_BYTES_MAX}");
+            return (ready(Err(Rejection::new(response::SYSTEM_BUSY, text).into())).boxed(), None);
+        }
+        let (state, ended) = (Mutex::new(State::Running), CancellationToken::new());
+        let attempt = Arc::new(Attempt { body, started: Instant::now(), state, ended });
+        attempts.push(Arc::clone(&attempt));
+        // A rebalance locks one queue after another. Without the wait, they share a commit.
+        let patience = patience.map_or(Duration::MAX, |wait| if is_slow { Duration::ZERO } else { wait });
+        let (respond, response) = oneshot::channel();
+        let task = async move {
+            let (_ends, mut locking) = (attempt.ended.drop_guard_ref(), pin!(locking));
+            if let Ok(result) = timeout(patience, &mut locking).await {
+                *attempt.state.lock() = State::Ended;
+                let _ = respond.send(result);
+                return;
+            }
+            *attempt.state.lock() = State::Late;
+            let _ = respond.send(pending());
+            let grant = locking.await.ok().filter(super::is_grant);
+            *attempt.state.lock() = grant.map_or(State::Ended, State::Granted);
+            on_late();
+        };
+        (response.map(|result| result.unwrap_or_else(|_| pending())).boxed(), Some(task.boxed()))
+    }
+
+    /// Discards the late grants when an unlock arrives. The result completes when the earlier lock requests have ended.
+    pub(crate) fn before_unlock(&self) -> BoxFuture<'static, ()> {
+        let earlier = std::mem::take(&mut *self.0.lock());
+        Box::pin(async move {
+            for attempt in earlier {
+                attempt.ended.cancelled().await;
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tokio::sync::Semaphore;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_millis(850);
+    const COMMIT: Duration = Duration::from_millis(1_500);
+
+    struct Client {
+        attempts: Attempts,
+        notices: Arc<Semaphore>,
+    }
+
+    impl Client {
+        fn new() -> Self {
+            Self { attempts: Attempts::default(), notices: Arc::new(Semaphore::new(0)) }
+        }
+
+        /// Returns whether the request succeeded. The queue `taken` has another holder.
+        async fn lock(&self, queue: &'static str, commit: Duration) -> bool {
+            let locking = async move {
+                sleep(commit).await;
+                let held = Vec::from_iter((queue != "taken").then_some(queue));
+                Ok(Frame::ok().with_json(&json!({ "lockOKMQSet": held })))
+            };
+            let notices = Arc::clone(&self.notices);
+            let on_late = move || notices.add_permits(1);
+            let (response, task) =
+                self.attempts.start(queue.into(), Some(PATIENCE), locking.boxed(), on_late);
+            if let Some(task) = task {
+                tokio::spawn(task);
+            }
+            response.await.is_ok()
+        }
+
+        async fn notified(&self, count: u32) {
+            self.notices.acquire_many(count).await.expect("open").forget();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_get_the_late_grants_although_commits_stay_slow() {
+        let (client, started) = (Client::new(), Instant::now());
+        for queue in ["0", "1", "2", "3", "0"] {
+            assert!(!client.lock(queue, COMMIT).await, "{queue} is not replicated");
+        }
+        assert!(started.elapsed() < Duration::from_secs(1));
+        client.notified(4).await;
+        for queue in ["0", "1", "2", "3"] {
+            assert!(client.lock(queue, COMMIT).await);
+        }
+        assert!(started.elapsed() < Duration::from_secs(3));
+        assert!(!client.lock("0", COMMIT).await, "a renewal needs a commit of its own");
+        client.notified(1).await;
+        assert!(client.lock("4", PATIENCE / 2).await);
+        assert_eq!(client.notices.available_permits(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_result_is_not_reused_after_an_unlock_a_denial_or_too_long() {
+        let (client, started) = (Client::new(), Instant::now());
+        assert!(!client.lock("0", COMMIT).await);
+        client.attempts.before_unlock().await;
+        assert!(started.elapsed() >= COMMIT, "the unlock must not overtake the lock");
+        client.notified(1).await;
+        assert!(!client.lock("0", COMMIT).await);
+        sleep(CLAIM_WITHIN).await;
+        assert!(!client.lock("0", COMMIT).await);
+        client.notified(2).await;
+        for _ in 0..2 {
+            assert!(!client.lock("taken", COMMIT).await);
+            client.notified(1).await;
+        }
+    }
+}
