@@ -45,7 +45,15 @@ pub struct MemberPort {
     /// Whether a send creates a missing topic.
     #[serde(default)]
     pub auto_create_topics: bool,
-    /// The most queues that such a topic gets. Earlier releases do not publish it.
+}
+
+/// A value in [`MEMBER_PORTS`].
+#[doc(hidden)]
+#[derive(Clone, Debug, serde::Deserialize, serde::Serialize)]
+pub struct PublishedPort {
+    #[serde(flatten)]
+    pub port: MemberPort,
+    /// The most queues that a send gives a missing topic. Release 0.1.1 does not publish it.
     pub auto_create_queues: Option<u32>,
 }
 
@@ -62,8 +70,6 @@ pub struct BrokerGroup {
     pub read_only: bool,
     /// Whether a send creates a missing topic.
     pub auto_create_topics: bool,
-    /// The most queues that such a topic gets, if the group has said so.
-    pub auto_create_queues: Option<u32>,
 }
 
 /// The queues of a topic in one broker group.
@@ -93,6 +99,10 @@ pub trait Registry {
     fn topics(&self) -> Vec<String>;
     /// Returns a topic's entry in [`ORDER_TOPICS`].
     fn order_config(&self, topic: &str) -> Option<String>;
+    /// Returns the most queues that a send gives a missing topic in a broker group, if that is known.
+    fn auto_create_queues(&self, _broker_group: &str) -> Option<u32> {
+        None
+    }
 }
 
 /// Returns whether [`respond`] serves a request code.
@@ -248,7 +258,8 @@ fn computed(registry: &impl Registry, topic: &str) -> Result<Vec<Queues>, Reject
     }
     prefer(&mut groups, |group| !group.addresses.is_empty());
     let copy = |group: BrokerGroup| {
-        let queues = group.auto_create_queues.filter(|_| topic == AUTO_CREATE_TOPIC).unwrap_or(queues);
+        let configured = (topic == AUTO_CREATE_TOPIC).then(|| registry.auto_create_queues(&group.name));
+        let queues = configured.flatten().unwrap_or(queues);
         Queues { group, read: queues, write: queues, permission, ordered: false }
     };
     Ok(groups.into_iter().map(copy).collect())

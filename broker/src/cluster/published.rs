@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mq_protocol::cluster::kv_client::KvClient;
 use mq_protocol::cluster::{DeleteKvRequest, GetKvRequest, ListKvRequest, PutKvRequest};
 use mq_raft::Quorum;
-use mq_remoting::routes::{GATEWAYS, MEMBER_PORTS, MemberPort, member_key};
+use mq_remoting::routes::{GATEWAYS, MEMBER_PORTS, PublishedPort, member_key};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::routes::NameServers;
@@ -34,7 +34,7 @@ pub(crate) async fn run_member(
     servers: Arc<NameServers>,
     groups: Arc<Groups>,
     (group, node): (String, String),
-    port: impl Fn() -> Option<MemberPort>,
+    port: impl Fn() -> Option<PublishedPort>,
     leaving: CancellationToken,
     stop: CancellationToken,
 ) {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mq_node::listener::{Bound, Listener, Port, Remoting, RemotingHandler};
-use mq_remoting::routes::MemberPort;
+use mq_remoting::routes::{MemberPort, PublishedPort};
 use mq_runtime::tasks::OnError;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -86,11 +86,9 @@ impl Ports {
             let port = move || {
                 let settings =
                     local.named(&name).map_or_else(|| Arc::clone(&configured), |group| group.settings());
-                Some(MemberPort {
-                    address: address.clone()?,
-                    auto_create_topics: settings.creates_topics(),
-                    auto_create_queues: Some(settings.default_topic_queues),
-                })
+                let port =
+                    MemberPort { address: address.clone()?, auto_create_topics: settings.creates_topics() };
+                Some(PublishedPort { port, auto_create_queues: Some(settings.default_topic_queues) })
             };
             let member = (group.name.clone(), config.node.clone());
             let run =

@@ -99,14 +99,12 @@ impl<'a> LocalRegistry<'a> {
     }
 
     fn describe(self, LocalGroup { name, down }: LocalGroup<'_>) -> routes::BrokerGroup {
-        let settings = self.service().settings_of(name);
         routes::BrokerGroup {
             name: name.to_owned(),
             addresses: self.0.port(name).map(|port| (0, port.address.clone())).into_iter().collect(),
             down,
             read_only: false,
-            auto_create_topics: settings.creates_topics(),
-            auto_create_queues: Some(settings.default_topic_queues),
+            auto_create_topics: self.service().settings_of(name).creates_topics(),
         }
     }
 }
@@ -142,5 +140,9 @@ impl Registry for LocalRegistry<'_> {
 
     fn order_config(&self, _topic: &str) -> Option<String> {
         None
+    }
+
+    fn auto_create_queues(&self, broker_group: &str) -> Option<u32> {
+        Some(self.service().settings_of(broker_group).default_topic_queues)
     }
 }

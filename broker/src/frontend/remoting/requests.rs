@@ -208,7 +208,9 @@ pub(super) fn reads_queues(code: i32) -> bool {
     matches!(spec(code).role, Role::Consumer)
         || matches!(
             code,
-            GET_MIN_OFFSET
+            POP_MESSAGE
+                | NOTIFICATION
+                | GET_MIN_OFFSET
                 | GET_MAX_OFFSET
                 | SEARCH_OFFSET_BY_TIMESTAMP
                 | GET_TOPIC_STATS_INFO

@@ -56,15 +56,10 @@ impl BrokerService {
                 return Ok(());
             }
             RequestMode::Pull => None,
-            RequestMode::Pop { .. } if level < needed => {
-                let detail = format!(
-                    "POP mode needs feature level {needed}, and broker group {:?} is at {level}; upgrade all nodes and \
-                     run `mqadmin feature-level raise`",
-                    broker.name
-                );
-                return Err(BrokerError::Unsupported { detail }.into());
+            RequestMode::Pop { shared_members } => {
+                broker.require_level(needed, "POP mode")?;
+                Some(shared_members)
             }
-            RequestMode::Pop { shared_members } => Some(shared_members),
         };
         let order_matters = self.known_routes(topic).iter().any(|route| takes_fifo(route.topic_type));
         self.copy_or_create_group(broker, group, order_matters, term, deadline).await?;

@@ -26,7 +26,7 @@ impl BrokerService {
         let invisible = validate::invisible_duration(
             request.invisible_ms.unwrap_or(0),
             1,
-            self.config.limits.invisible_ms_max,
+            leader.group.settings().limits.invisible_ms_max,
         )?;
         let coverage = if from_oldest { Coverage::Oldest } else { Coverage::FirstRequest };
         let receive = self.begin_receive(cx, leader, request, coverage).await?;
@@ -78,6 +78,7 @@ impl BrokerService {
         let known = broker.require_topic(lookup(topic, false, term, deadline)).await?;
         self.require_consumer_group(broker, group, &known, term, deadline).await?;
         self.subscribe(broker, (group, &known), coverage, term, deadline).await?;
+        broker.require_readable()?;
         Ok(receive)
     }
 
@@ -104,7 +105,8 @@ impl BrokerService {
         (invisible_ms, request_key): (i64, Option<NonZeroU64>),
     ) -> Result<u32> {
         validate::names(group, topic)?;
-        let duration = validate::invisible_duration(invisible_ms, 0, self.config.limits.invisible_ms_max)?;
+        let duration =
+            validate::invisible_duration(invisible_ms, 0, leader.group.settings().limits.invisible_ms_max)?;
         let (consumer, names) = (&leader.group.open()?.consumer, subscription(group, topic));
         Ok(consumer.change_short(names, handle, (duration, request_key), self.commit_by(cx)).await?)
     }

@@ -6,7 +6,7 @@ use mq_protocol::cluster::NameMember;
 use mq_protocol::placement::writable_queues;
 use mq_protocol::topic_type::takes_fifo;
 use mq_protocol::v2::MessageType;
-use mq_remoting::routes::{self, BrokerGroup, MemberPort, Queues, Registry};
+use mq_remoting::routes::{self, BrokerGroup, PublishedPort, Queues, Registry};
 use mq_runtime::host_port;
 
 use crate::name_state::Tables;
@@ -24,33 +24,38 @@ impl Snapshot<'_> {
         Some(String::from_utf8_lossy(&entry.value).into_owned())
     }
 
-    fn group(&self, group: &Group) -> BrokerGroup {
+    /// Returns what the voters have published, by broker id.
+    fn ports(&self, group: &Group) -> BTreeMap<u64, PublishedPort> {
         let record = group.record();
-        let name = &record.broker_group;
         let port = |member: &NameMember| {
-            let value = self.value(routes::MEMBER_PORTS, &routes::member_key(name, &member.node))?;
-            let port: MemberPort = serde_json::from_str(&value).ok()?;
-            host_port::check(&port.address).is_ok().then_some((member.node_id, port))
+            let value =
+                self.value(routes::MEMBER_PORTS, &routes::member_key(&record.broker_group, &member.node))?;
+            let published: PublishedPort = serde_json::from_str(&value).ok()?;
+            host_port::check(&published.port.address).is_ok().then_some((member.node_id, published))
         };
         let mut ports: BTreeMap<_, _> =
             record.members.iter().filter(|member| member.voter).filter_map(port).collect();
         // Every member forwards, so another one can stand in for a leader that has not published its port.
         let first = ports.remove(&record.leader_id).or_else(|| Some(ports.pop_first()?.1));
-        let auto_create_topics = first.as_ref().is_some_and(|port| port.auto_create_topics);
-        let auto_create_queues = first.as_ref().and_then(|port| port.auto_create_queues);
         ports.extend(first.map(|port| (0, port)));
+        ports
+    }
+
+    fn group(&self, group: &Group) -> BrokerGroup {
+        let (record, ports) = (group.record(), self.ports(group));
+        let name = &record.broker_group;
+        let auto_create_topics = ports.get(&0).is_some_and(|first| first.port.auto_create_topics);
         let stable =
             self.value(routes::STABLE_ADDRESSES, name).filter(|address| host_port::check(address).is_ok());
         BrokerGroup {
             name: name.clone(),
             addresses: match stable {
                 Some(address) => [(0, address)].into(),
-                None => ports.into_iter().map(|(id, port)| (id, port.address)).collect(),
+                None => ports.into_iter().map(|(id, published)| (id, published.port.address)).collect(),
             },
             down: record.lost,
             read_only: self.value(routes::READ_ONLY_GROUPS, name).is_some(),
             auto_create_topics,
-            auto_create_queues,
         }
     }
 }
@@ -89,5 +94,9 @@ impl Registry for Snapshot<'_> {
 
     fn order_config(&self, topic: &str) -> Option<String> {
         self.value(routes::ORDER_TOPICS, topic)
+    }
+
+    fn auto_create_queues(&self, broker_group: &str) -> Option<u32> {
+        self.ports(self.tables.table.group(broker_group)?).get(&0)?.auto_create_queues
     }
 }

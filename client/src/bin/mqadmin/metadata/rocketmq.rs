@@ -23,7 +23,7 @@ const PROXY_TOPIC: &str = "DefaultHeartBeatSyncerTopic";
 const BUILT_IN_TOPICS: [&str; 7] = [
     "TBW102",
     "SELF_TEST_TOPIC",
-    "BenchmarkTest",
+    mq_protocol::predefined::BENCHMARK_TOPIC,
     "OFFSET_MOVED_EVENT",
     "SCHEDULE_TOPIC_XXXX",
     "TRANS_CHECK_MAX_TIME_TOPIC",
