@@ -125,6 +125,9 @@ pub fn is_query(code: i32) -> bool {
 pub fn respond(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejection> {
     let topics = |topics: Vec<String>| json!({ "topicList": topics }).to_string();
     let body = match query.code {
+        request::GET_ROUTEINFO_BY_TOPIC if query.fields.get("topic").is_some_and(String::is_empty) => {
+            return Err(Rejection::new(response::TOPIC_NOT_EXIST, "no topic has an empty name"));
+        }
         request::GET_ROUTEINFO_BY_TOPIC => route(registry, query.text("topic")?, quotes_ids(query))?,
         request::GET_BROKER_CLUSTER_INFO => cluster_info(registry, quotes_ids(query))?,
         request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => topics(registry.topics()),

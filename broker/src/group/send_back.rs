@@ -53,12 +53,12 @@ impl BrokerGroup {
         let record = Record::parse(&stored.record).map_err(BrokerError::malformed_record)?;
         let retries = stored.failed_attempts(&record);
         let retries_max = request.retries_max.unwrap_or(group.max_attempts.saturating_sub(1));
-        let delay_of_level = |level| delay_levels::delay_ms(&self.settings().delay_levels, level);
-        let delay_ms = match u64::try_from(request.delay_level) {
+        let level = match u64::try_from(request.delay_level) {
             _ if retries >= retries_max => None,
-            Ok(0) => Some(delay_of_level(FIRST_RETRY_LEVEL + u64::from(retries))),
-            level => level.ok().map(delay_of_level),
+            Ok(0) => Some(FIRST_RETRY_LEVEL + u64::from(retries)),
+            level => level.ok(),
         };
+        let delay_ms = level.map(|level| delay_levels::delay_ms(&self.settings().delay_levels, level));
         let name =
             format!("{}{}", if delay_ms.is_some() { RETRY_PREFIX } else { DEAD_LETTER_PREFIX }, group.name);
         let lookup = Lookup { namespace: "", name: &name, create: true, term, deadline };
@@ -73,7 +73,7 @@ impl BrokerGroup {
             target_size: stored.record.len() as u32,
             tag_hash: tag_hash(properties.get(name::TAGS)),
             attempt: retries.saturating_add(1),
-            overlay: overlay(&properties, record.topic, request.fallback_id, delay_ms.is_none())?.into(),
+            overlay: overlay(&properties, record.topic, request.fallback_id, level)?.into(),
             due_time: now.saturating_add(delay_ms.unwrap_or(DEAD_LETTER_DELAY_MS)),
         };
         self.propose_one(encode_command(command::SEND_BACK, &command), &name, term, deadline).await?;
@@ -101,20 +101,27 @@ impl BrokerGroup {
     }
 }
 
-/// Encodes the properties that name the message's origin. A message that fails again keeps its first origin.
+/// Encodes the properties that name the message's origin and its delay level, which a dead letter lacks. A message that
+/// fails again keeps its first origin.
 fn overlay(
     properties: &Properties<'_>,
     topic: &str,
     fallback_id: &str,
-    is_dead: bool,
+    level: Option<u64>,
 ) -> Result<Vec<u8>, BrokerError> {
     let bounded = |key| properties.get(key).filter(|value| value.len() <= names::DERIVED_TOPIC_LIMIT);
     let topic = bounded(name::RETRY_TOPIC).unwrap_or(topic);
     let id = bounded(name::ORIGIN_MESSAGE_ID).or(bounded(name::UNIQ_KEY)).unwrap_or(fallback_id);
-    let origin = [(name::RETRY_TOPIC, topic), (name::ORIGIN_MESSAGE_ID, id)];
+    let (is_dead, level) = (level.is_none(), level.unwrap_or(0).to_string());
+    let retry = [
+        (name::RETRY_TOPIC, topic),
+        (name::ORIGIN_MESSAGE_ID, id),
+        (name::DELAY_LEVEL, level.as_str()),
+        ("WAIT", "false"),
+    ];
     let dead_letter = [(name::DLQ_ORIGIN_TOPIC, topic), (name::DLQ_ORIGIN_MESSAGE_ID, id)];
     let mut overlay = PropertiesBuilder::new();
-    for (key, value) in origin.into_iter().chain(dead_letter.into_iter().filter(|_| is_dead)) {
+    for (key, value) in retry.into_iter().chain(dead_letter.into_iter().filter(|_| is_dead)) {
         overlay.push(key, value).map_err(BrokerError::malformed_record)?;
     }
     Ok(overlay.finish())

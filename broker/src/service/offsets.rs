@@ -88,7 +88,7 @@ impl BrokerService {
         .await
     }
 
-    /// Like [`Self::search_offset`], on the leader.
+    /// Like [`Self::search_offset`], on the leader. A queue that does not exist yet is empty, and will start at 0.
     pub(crate) async fn find_offset(
         &self,
         Leader { group, deadline, .. }: Leader<'_>,
@@ -96,7 +96,8 @@ impl BrokerService {
         query: OffsetQuery,
     ) -> Result<u64> {
         validate::topic(topic)?;
-        after_barrier(group, deadline, deadline, search(group, queue_name(topic, queue), query)).await
+        let search = async { or_empty(search(group, queue_name(topic, queue), query).await) };
+        after_barrier(group, deadline, deadline, search).await
     }
 
     /// Returns the store time of a queue's first message.
@@ -106,8 +107,17 @@ impl BrokerService {
         (topic, queue): (&Resource, u32),
     ) -> Result<Option<u64>> {
         validate::topic(topic)?;
-        let search = async { group.open()?.consumer.earliest_store_time(queue_name(topic, queue)).await };
+        let search =
+            async { or_empty(group.open()?.consumer.earliest_store_time(queue_name(topic, queue)).await) };
         after_barrier(group, deadline, deadline, search).await
+    }
+}
+
+/// Treats an unknown topic or queue as an empty queue. The search must follow a read barrier.
+fn or_empty<T: Default>(found: Result<T, BrokerError>) -> Result<T, BrokerError> {
+    match found {
+        Err(BrokerError::UnknownTopic { .. } | BrokerError::Invalid { .. }) => Ok(T::default()),
+        found => found,
     }
 }
 

@@ -92,6 +92,8 @@ impl GroupQueue {
 pub(crate) struct RemotingPull {
     pub source: GroupQueue,
     pub offset: u64,
+    /// The client named an offset below 0, and is only told where to start.
+    pub is_negative: bool,
     pub batch: usize,
     pub max_bytes: u64,
     /// The offset up to which the consumer has finished.
@@ -166,7 +168,7 @@ impl BrokerService {
         pull: &RemotingPull,
     ) -> Option<Pulled> {
         let broker = self.cluster.groups.serving_named(broker_group)?;
-        if pull.commit.is_some() || broker.leadership().borrow().me {
+        if pull.commit.is_some() || pull.is_negative || broker.leadership().borrow().me {
             return None;
         }
         pull.source.validate().ok()?;
@@ -212,6 +214,10 @@ impl BrokerService {
             self.require_consumer_group(broker, group, &known, term, deadline).await?;
         }
         let mut attempt = Attempt::new(pull, cx, open)?;
+        if pull.is_negative {
+            broker.read_barrier(deadline).await?;
+            return Attempt::new(pull, cx, open)?.move_to_start();
+        }
         if attempt.selection() == Selection::Missing {
             broker.read_barrier(deadline).await?;
             attempt = Attempt::new(pull, cx, open)?;
@@ -356,6 +362,15 @@ impl<'a> Attempt<'a> {
             return Err(Error::new(ErrorCode::Forbidden, text));
         }
         Ok(attempt)
+    }
+
+    /// Moves the consumer to the oldest message, or a push consumer to its group's offset.
+    fn move_to_start(&self) -> Result<Pulled> {
+        let OpenState { view, consumer } = self.open;
+        let range = view.queue_range(consumer.queue_id(self.pull.source.name())?);
+        let cursor = self.key.filter(|_| self.is_push).and_then(|key| consumer.cursor(key));
+        let next_offset = cursor.map_or(0, |cursor| cursor.offset).max(range.0);
+        Ok(Pulled { status: PullStatus::Moved, messages: Vec::new(), next_offset, range })
     }
 
     fn subscriber(&self) -> Option<Arc<Member>> {

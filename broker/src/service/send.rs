@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use futures::future::join_all;
+use mq_auth::Actions;
 use mq_protocol::cluster::{ItemRef, MessageResult};
 use mq_protocol::message::properties::name;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
@@ -199,7 +200,7 @@ impl BrokerService {
         validate::sizes(request, &settings.limits)?;
         let queues = match group.topic(&name.namespace, &name.name) {
             Some(_) => None,
-            None => Box::pin(self.queues_to_create(request, group, deadline)).await?,
+            None => Box::pin(self.queues_to_create(cx, request, group, term, deadline)).await?,
         };
         let topic = group
             .require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0))
@@ -242,8 +243,10 @@ impl BrokerService {
     /// Returns the number of queues with which a send creates its missing topic, or `None` if it must not.
     async fn queues_to_create(
         &self,
+        cx: &RequestContext,
         request: &SendRequest,
         group: &BrokerGroup,
+        term: Term,
         deadline: Instant,
     ) -> Result<Option<u32>> {
         let (name, settings) = (&request.topic, group.settings());
@@ -255,7 +258,21 @@ impl BrokerService {
         if let Some(owner) =
             name.name.strip_prefix(RETRY_PREFIX).or(name.name.strip_prefix(DEAD_LETTER_PREFIX))
         {
-            return Ok(group.has_subscription_group(&resource("", owner), deadline).await?.then_some(1));
+            let owner = resource("", owner);
+            if validate::group(&owner).is_err() {
+                return Ok(None);
+            }
+            if group.has_subscription_group(&owner, deadline).await? {
+                return Ok(Some(1));
+            }
+            // A dead-letter topic has permissions of its own. Those of the retry topic are the group's.
+            let retry_topic = format!("{RETRY_PREFIX}{}", owner.name);
+            self.authorize_topic(cx, "SEND_MESSAGE", ("", retry_topic.as_str()), Actions::PUB)?;
+            // The group's topics are unknown here, so one of them may be ordered.
+            return match self.copy_or_create_group(group, &owner, true, term, deadline).await {
+                Err(error) if error.code == ErrorCode::ConsumerGroupNotFound => Ok(None),
+                result => result.map(|()| Some(1)),
+            };
         }
         if remoting.is_some()
             && let Some(queues) = self.predefined_queues(group, name, deadline).await

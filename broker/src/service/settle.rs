@@ -11,7 +11,7 @@ use crate::group::consume::{InvisibleChange, Subscription};
 use crate::group::send_back::SendBack;
 use crate::model::{
     AckRequest, BrokerError, ChangeInvisibleRequest, DeadLetterRequest, Error, InvalidRequest,
-    RequestContext, Resource, Result,
+    RequestContext, Resource, Result, resource,
 };
 
 /// Maximum number of receipt handles in one ack.
@@ -131,6 +131,10 @@ impl BrokerService {
         if leader.group.open()?.consumer.dead_letter_popped(request, self.commit_by(cx)).await? {
             return Ok(());
         }
+        let group = resource("", request.group);
+        validate::group(&group)?;
+        // The message's topic is not known yet, and may be ordered.
+        self.copy_or_create_group(leader.group, &group, true, leader.term, self.commit_by(cx)).await?;
         leader.group.send_back(request, leader.term, self.commit_by(cx)).await?;
         Ok(())
     }

@@ -205,7 +205,10 @@ pub(crate) fn classify(Frame { code, remark: msg, .. }: Frame) -> RequestError {
         response::SYSTEM_BUSY | response::SERVICE_NOT_AVAILABLE => {
             RequestError::Fail(Cause { code: named, msg })
         }
-        response::SYSTEM_ERROR => RequestError::Unknown(Cause { code: named, msg }),
+        // A recall that comes too late is an illegal operation.
+        response::SYSTEM_ERROR | response::ILLEGAL_OPERATION => {
+            RequestError::Unknown(Cause { code: named, msg })
+        }
         _ => RequestError::Unknown(Cause { code: code.to_string(), msg }),
     }
 }

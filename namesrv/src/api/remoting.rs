@@ -101,8 +101,21 @@ impl RemotingApi {
     }
 
     fn update_settings(&self, request: &Frame) -> Result<Frame, Rejection> {
-        self.settings
-            .update(&mq_node::settings::from_properties(&request.body).map_err(Rejection::invalid)?)?;
+        let mut settings = mq_node::settings::from_properties(&request.body).map_err(Rejection::invalid)?;
+        let is_path = |key: &&str| matches!(*key, "kvConfigPath" | "configStorePath");
+        if let Some(key) = settings.iter().map(|setting| setting.key.as_str()).find(is_path) {
+            return Err(Rejection::new(response::NO_PERMISSION, format!("{key} cannot change at run time")));
+        }
+        // A fixed setting can be given the value that it has.
+        let count = settings.len();
+        settings.retain(|setting| {
+            self.properties
+                .lines()
+                .all(|line| line.split_once('=') != Some((setting.key.as_str(), setting.value())))
+        });
+        if count == 0 || !settings.is_empty() {
+            self.settings.update(&settings)?;
+        }
         Ok(Frame::ok())
     }
 
@@ -173,6 +186,10 @@ impl RemotingApi {
         let empty = request.fields.get("value").is_some_and(String::is_empty);
         let value = match request.code {
             request::PUT_KV_CONFIG if empty => Some(""),
+            // Not every client can parse a trailing separator.
+            request::PUT_KV_CONFIG if request.text("namespace")? == routes::ORDER_TOPICS => {
+                Some(request.text("value")?.trim_end_matches(';'))
+            }
             request::PUT_KV_CONFIG => Some(request.text("value")?),
             _ => None,
         };
@@ -191,11 +208,11 @@ impl RemotingApi {
         let topics = self.read(|Snapshot { tables, .. }| {
             Some(tables.table.group(name)?.topics().filter(|topic| topic.namespace.is_empty()).count())
         });
-        let topics =
-            topics.ok_or_else(|| Rejection::invalid(format!("broker group {name:?} is not registered")))?;
         let wipe = request.code == request::WIPE_WRITE_PERM_OF_BROKER;
-        self.write(routes::READ_ONLY_GROUPS, name, wipe.then_some("true"), context).await?;
-        Ok(Frame::ok().with(if wipe { "wipeTopicCount" } else { "addTopicCount" }, topics))
+        if topics.is_some() {
+            self.write(routes::READ_ONLY_GROUPS, name, wipe.then_some("true"), context).await?;
+        }
+        Ok(Frame::ok().with(if wipe { "wipeTopicCount" } else { "addTopicCount" }, topics.unwrap_or(0)))
     }
 
     /// Puts a value, or deletes the key if there is none.

@@ -117,13 +117,19 @@ async fn tools_list_topics_and_change_entries() {
         (Frame::request(request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER), json!(["orders"])),
         (Frame::request(request::GET_TOPICS_BY_CLUSTER).with("cluster", "test"), json!(["orders"])),
         (Frame::request(request::GET_TOPICS_BY_CLUSTER).with("cluster", "other"), json!([])),
-        (Frame::request(request::GET_SYSTEM_TOPIC_LIST_FROM_NS), json!(["TBW102", "test_REPLY_TOPIC"])),
+        (
+            Frame::request(request::GET_SYSTEM_TOPIC_LIST_FROM_NS),
+            json!(["TBW102", "BenchmarkTest", "test", "test_REPLY_TOPIC", "broker-a"]),
+        ),
         (Frame::request(request::GET_UNIT_TOPIC_LIST), json!([])),
     ] {
         assert_eq!(body(client, request).await["topicList"], expected);
     }
 
-    put(client, "ORDER_TOPIC_CONFIG", "orders", "broker-a:4").await;
+    ok(client, entry(request::PUT_KV_CONFIG, "ORDER_TOPIC_CONFIG", "orders").with("value", "broker-a:4;"))
+        .await;
+    let stored = ok(client, entry(request::GET_KV_CONFIG, "ORDER_TOPIC_CONFIG", "orders")).await;
+    assert_eq!(stored.fields["value"], "broker-a:4");
     assert_eq!(body(client, query("orders")).await["orderTopicConf"], "broker-a:4");
     let list = || entry(request::GET_KVLIST_BY_NAMESPACE, "ORDER_TOPIC_CONFIG", "");
     assert_eq!(body(client, list()).await, json!({"table": {"orders": "broker-a:4"}}));
@@ -138,10 +144,14 @@ async fn tools_list_topics_and_change_entries() {
         (entry(request::DELETE_KV_CONFIG, "ORDER_TOPIC_CONFIG", "orders"), response::SUCCESS),
         (entry(request::GET_KV_CONFIG, "ORDER_TOPIC_CONFIG", "orders"), response::QUERY_NOT_FOUND),
         (list(), response::QUERY_NOT_FOUND),
+        (Frame::request(request::WIPE_WRITE_PERM_OF_BROKER).with("brokerName", "typo"), response::SUCCESS),
+        (entry(request::GET_KV_CONFIG, "REMOTING_READ_ONLY", "typo"), response::QUERY_NOT_FOUND),
+        (query(""), response::TOPIC_NOT_EXIST),
         (
-            Frame::request(request::WIPE_WRITE_PERM_OF_BROKER).with("brokerName", "typo"),
-            response::INVALID_PARAMETER,
+            Frame::request(request::UPDATE_NAMESRV_CONFIG).with_body("orderMessageEnable=true"),
+            response::SUCCESS,
         ),
+        (Frame::request(request::UPDATE_NAMESRV_CONFIG).with_body("kvConfigPath=x"), response::NO_PERMISSION),
         (Frame::request(request::REGISTER_BROKER), response::REQUEST_CODE_NOT_SUPPORTED),
         (
             Frame::request(request::UPDATE_NAMESRV_CONFIG).with_body("listenPort=1"),

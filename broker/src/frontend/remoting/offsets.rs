@@ -11,6 +11,9 @@ use crate::service::{OffsetQuery, validate};
 
 pub(super) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let request = &call.request;
+    if request.number::<i64>("queueId")? < 0 {
+        return Ok(Frame::error(response::QUERY_NOT_FOUND, "no queue has a negative number"));
+    }
     let only_stored =
         request.optional_text("setZeroIfNotFound").is_some() && !request.flag("setZeroIfNotFound");
     Ok(
@@ -52,13 +55,18 @@ pub(super) async fn by_time(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     search(call, leader, if is_upper { OffsetQuery::Until(time) } else { OffsetQuery::Since(time) }).await
 }
 
+/// Returns the queue's number, or for a negative one a number that no queue has.
+fn searched_queue(request: &Frame) -> Result<u32, Rejection> {
+    Ok(u32::try_from(request.number::<i64>("queueId")?).unwrap_or(u32::MAX))
+}
+
 async fn search(call: &Call, leader: Leader<'_>, query: OffsetQuery) -> Result<Frame> {
-    let queue = (&resource("", call.request.text("topic")?), call.request.number("queueId")?);
+    let queue = (&resource("", call.request.text("topic")?), searched_queue(&call.request)?);
     Ok(Frame::ok().with("offset", call.service().find_offset(leader, queue, query).await?))
 }
 
 pub(super) async fn earliest_store_time(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let queue = (&resource("", call.request.text("topic")?), call.request.number("queueId")?);
+    let queue = (&resource("", call.request.text("topic")?), searched_queue(&call.request)?);
     let time = call.service().earliest_store_time(leader, queue).await?;
     Ok(Frame::ok().with("timestamp", time.map_or(-1, i128::from)))
 }

@@ -24,7 +24,7 @@ const INFLATED_BYTES_MAX: usize = 6 << 20;
 /// Clients repeat an empty pop at once, so one that finds no leader takes at least this long.
 const NO_LEADER_DELAY: Duration = Duration::from_secs(1);
 /// The property with a message's receipt handle.
-const HANDLE: &str = "POP_CK";
+pub(super) const HANDLE: &str = "POP_CK";
 
 pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
     let (request, started) = (decode(call)?, Instant::now());

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use mq_protocol::names::{self, Problem};
 use mq_remoting::{Frame, Rejection, request, response};
 
 use super::requests::CLIENT_TIMEOUT;
@@ -31,7 +32,8 @@ pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
     match call.on_leader().await {
         // After an error, a client would wait for 3 s.
         Err(Failure::Broker(error))
-            if error.code == ErrorCode::HaNotAvailable || error.outcome == Outcome::Unknown =>
+            if !pull.is_negative
+                && (error.code == ErrorCode::HaNotAvailable || error.outcome == Outcome::Unknown) =>
         {
             tokio::time::sleep_until((started + NO_LEADER_DELAY).into()).await;
             let response = encode(call, &pull, Pulled::nothing(pull.offset)).await?;
@@ -65,8 +67,17 @@ fn decode(call: &Call) -> Result<RemotingPull> {
         Some("SQL92") => true,
         Some(_) => return unsupported("expressionType must be TAG or SQL92"),
     };
-    // Go's pull consumer sends 0 by default.
-    let batch = Some(request.number("maxMsgNums")?).filter(|batch| *batch > 0).unwrap_or(MAX_BATCH);
+    if let Err(invalid) = names::group(request.text("consumerGroup")?)
+        && invalid.problem != Problem::Reserved
+    {
+        return Err(Rejection::new(response::SUBSCRIPTION_GROUP_NOT_EXIST, invalid.to_string()).into());
+    }
+    let batch = match request.number::<i64>("maxMsgNums")? {
+        // Go's pull consumer sends 0 by default.
+        0 => MAX_BATCH,
+        batch => usize::try_from(batch).unwrap_or(1),
+    };
+    let is_negative = request.number::<i64>("queueOffset").is_ok_and(i64::is_negative);
     let max_bytes = request.optional::<i64>("maxMsgBytes")?.and_then(|bytes| u64::try_from(bytes).ok());
     let commit = request.optional::<i64>("commitOffset")?.and_then(|offset| u64::try_from(offset).ok());
     let expression = request.optional_text("subscription").unwrap_or("*");
@@ -74,7 +85,8 @@ fn decode(call: &Call) -> Result<RemotingPull> {
     let poll_end = call.cx.deadline.checked_sub(CLIENT_TIMEOUT);
     Ok(RemotingPull {
         source: group_queue(request)?,
-        offset: request.number("queueOffset")?,
+        offset: if is_negative { 0 } else { request.number("queueOffset")? },
+        is_negative,
         batch,
         max_bytes: max_bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX),
         commit: commit.filter(|_| flags & FLAG_COMMIT != 0),

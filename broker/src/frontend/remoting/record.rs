@@ -14,6 +14,8 @@ use crate::model::{BrokerError, Delivery, reconsume_times};
 const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
 const CLUSTER: &str = "CLUSTER";
 const REGION: (&str, &str) = ("MSG_REGION", "DefaultRegion");
+const TRACE: (&str, &str) = ("TRACE_ON", "true");
+const TRANSACTION_ID: &str = "__transactionId__";
 /// Properties that describe only the stored form.
 const HIDDEN: [&str; 2] = [name::KEY_LENGTHS, "__CRC32#"];
 
@@ -95,7 +97,10 @@ fn merge_properties(stored: &[u8], overlay: &[u8], cluster: &str) -> Result<Vec<
     merged.overlay(Properties::parse(overlay)?);
     let visible = merged.iter().filter(|(key, _)| !HIDDEN.contains(key) && *key != CLUSTER);
     let mut pairs: Vec<_> = visible.chain([(CLUSTER, cluster)]).collect();
-    pairs.extend(merged.get(REGION.0).is_none().then_some(REGION));
+    let transaction =
+        merged.get(name::TRAN_MSG).and(merged.get(name::UNIQ_KEY)).map(|id| (TRANSACTION_ID, id));
+    let defaults = [REGION, TRACE].into_iter().chain(transaction);
+    pairs.extend(defaults.filter(|(key, _)| merged.get(key).is_none()));
     let size = |(key, value): (&str, &str)| key.len() + value.len() + 2;
     let mut total: usize = pairs.iter().copied().map(size).sum();
     // The format cannot hold more, and an error would block the queue.
@@ -170,7 +175,7 @@ mod tests {
         assert_eq!((record.reconsume_times, record.flag, record.system_flag), (4, 5, 0x28));
         assert_eq!(record.store_host.to_string(), "[::1]:10911");
         let properties: Vec<_> = Properties::parse(record.properties).expect("text").iter().collect();
-        assert_eq!(properties, [("CLUSTER", "east"), REGION, ("TRAN_MSG", "true"), ("a", "new")]);
+        assert_eq!(properties, [("CLUSTER", "east"), REGION, TRACE, ("TRAN_MSG", "true"), ("a", "new")]);
         let first = rewritten(&stored, &Delivery { attempt: 1, ..delivery });
         assert_eq!(Record::parse(&first).expect("valid").reconsume_times, 2);
     }

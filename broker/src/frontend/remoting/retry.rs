@@ -5,6 +5,7 @@ use mq_protocol::message::id::offset_message_id;
 use mq_remoting::Frame;
 
 use super::{Call, Leader, Result};
+use crate::model::{Error, ErrorCode};
 use crate::service::data::SendBack;
 
 pub(super) async fn send_back(call: &Call, leader: Leader<'_>) -> Result<Frame> {
@@ -17,6 +18,10 @@ pub(super) async fn send_back(call: &Call, leader: Leader<'_>) -> Result<Frame> 
         retries_max: request.optional::<i32>("maxReconsumeTimes")?.and_then(|max| max.try_into().ok()),
         authorize: &|topic| call.authorize(topic, Actions::SUB),
     };
-    call.service().send_back(&call.cx, leader, &send_back).await?;
+    // RocketMQ has no specific code for an offset without a message.
+    call.service().send_back(&call.cx, leader, &send_back).await.map_err(|error| match error.code {
+        ErrorCode::BadRequest => Error { code: ErrorCode::NotFound, ..error },
+        _ => error,
+    })?;
     Ok(Frame::ok())
 }

@@ -8,14 +8,14 @@ use futures::future::BoxFuture;
 use mq_protocol::message::id::offset_message_id;
 use mq_protocol::message::properties::name;
 use mq_protocol::token::TransactionId;
-use mq_remoting::{Frame, Rejection, recall_handle};
+use mq_remoting::{Frame, Rejection, recall_handle, response as code};
 use parking_lot::Mutex;
 
 pub(super) use self::decode::Header;
 use self::lanes::Lanes;
 use self::retries::Retries;
 use super::{Call, Result, transaction};
-use crate::model::{BrokerError, RecallRequest, SendResult, property, resource};
+use crate::model::{BrokerError, ErrorCode, RecallRequest, SendResult, property, resource};
 use crate::service::sessions::Session;
 
 /// The sends of one connection.
@@ -81,7 +81,12 @@ fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) 
 
 pub(super) async fn recall(call: &Call, _: &Session) -> Result<Frame> {
     let recall_handle = recall_handle::decode(call.request.text("recallHandle")?)
-        .ok_or_else(|| Rejection::invalid("the recall handle is not valid"))?;
+        .ok_or_else(|| Rejection::new(code::ILLEGAL_OPERATION, "the recall handle is not valid"))?;
     let request = RecallRequest { topic: resource("", call.request.text("topic")?), recall_handle };
-    Ok(Frame::ok().with("msgId", call.service().recall(&call.cx, request).await?))
+    match call.service().recall(&call.cx, request).await {
+        Err(error) if matches!(error.code, ErrorCode::BadRequest | ErrorCode::NotFound) => {
+            Err(Rejection::new(code::ILLEGAL_OPERATION, error.message).into())
+        }
+        result => Ok(Frame::ok().with("msgId", result?)),
+    }
 }

@@ -119,6 +119,13 @@ impl ConsumeService {
         pulls.independent = independent.map(|name| (name.to_owned(), Instant::now()));
     }
 
+    /// Returns the end of the highest pull that this leader has served since the last reset.
+    pub(crate) fn pulled_end(&self, key: ProgressKey) -> Option<u64> {
+        let (cursor, table) = (self.cursor(key).unwrap_or_default(), self.pulled());
+        let pulls = table.queues.get(&key).filter(|pulls| pulls.reset_index == cursor.reset_index)?;
+        Some(*pulls.span.end())
+    }
+
     /// Records the position of a pull consumer that a fence has redirected.
     pub(crate) fn record_redirection(&self, key: ProgressKey, offset: u64) {
         if let Some(cursor) = self.cursor(key).filter(Cursor::is_fenced_by_recovery) {

@@ -40,7 +40,8 @@ impl ConsumeService {
         Ok(Popped { deliveries, stamp, remaining: self.undelivered(request) })
     }
 
-    fn undelivered(&self, request: &Receive) -> u64 {
+    /// Returns the number of messages in the polled queues that were never delivered.
+    pub(crate) fn undelivered(&self, request: &Receive) -> u64 {
         let Receive { namespace, group_namespace, group, topic, queue: only, .. } = request;
         let Ok(resolved) = self.resolve(Subscription { namespace, group_namespace, group, topic }) else {
             return 0;

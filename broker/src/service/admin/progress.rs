@@ -94,7 +94,18 @@ impl AdminService {
                 all
             }
         };
-        self.progress(view, selections).await
+        let (mut progress, service) =
+            (self.progress(view, selections).await?, &leader.group.open()?.consumer);
+        // Only the leader knows what remoting consumers have pulled beyond their commits.
+        for TopicProgress { selection: Selection { consumer, topic }, queues } in &mut progress {
+            let Some(consumer) = consumer else { continue };
+            for (queue, at) in (0..).zip(queues.iter_mut()) {
+                let queue = QueueId::new(topic.id, topic.incarnation, queue);
+                let pulled = service.pulled_end(ProgressKey { group: consumer.key(), queue });
+                at.delivered = at.delivered.max(pulled.unwrap_or(0).min(at.end));
+            }
+        }
+        Ok(progress)
     }
 
     /// Returns the topics that each consumer group, or one of its clustering members, subscribes to.

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
+use std::time::Duration;
 
 use super::check_attempt_id;
 use crate::group::consume::{Mode, Popped, Receive, ShortHandle};
@@ -23,11 +24,9 @@ impl BrokerService {
         in_order: bool,
     ) -> Result<Popped> {
         // Java consumers may ask for less than `limits.invisible_ms_min`.
-        let invisible = validate::invisible_duration(
-            request.invisible_ms.unwrap_or(0),
-            1,
-            leader.group.settings().limits.invisible_ms_max,
-        )?;
+        let max = leader.group.settings().limits.invisible_ms_max;
+        let invisible = validate::invisible_duration(request.invisible_ms.unwrap_or(0), 0, max)?
+            .max(Duration::from_millis(1));
         let coverage = if from_oldest { Coverage::Oldest } else { Coverage::FirstRequest };
         let receive = self.begin_receive(cx, leader, request, coverage).await?;
         let (PopRequest { group, topic, .. }, broker) = (request, leader.group);
@@ -38,6 +37,9 @@ impl BrokerService {
         let (consumer, receive) =
             (&broker.open()?.consumer, Receive { invisible: Some(invisible), ..receive });
         let _admission = consumer.admit(subscription(group, topic), Mode::Pop)?;
+        if request.batch == 0 {
+            return Ok(Popped { remaining: consumer.undelivered(&receive), ..Popped::default() });
+        }
         let popped = self.tasks.token().run_until_cancelled(consumer.receive_remoting(&receive)).await;
         let popped = popped.ok_or(BrokerError::Unknown { reason: "the node stopped" })??;
         if let Some(topic) = broker.topic("", &topic.name) {
@@ -105,8 +107,8 @@ impl BrokerService {
         (invisible_ms, request_key): (i64, Option<NonZeroU64>),
     ) -> Result<u32> {
         validate::names(group, topic)?;
-        let duration =
-            validate::invisible_duration(invisible_ms, 0, leader.group.settings().limits.invisible_ms_max)?;
+        let max = leader.group.settings().limits.invisible_ms_max;
+        let duration = validate::invisible_duration(invisible_ms, 0, max)?;
         let (consumer, names) = (&leader.group.open()?.consumer, subscription(group, topic));
         Ok(consumer.change_short(names, handle, (duration, request_key), self.commit_by(cx)).await?)
     }

@@ -143,9 +143,7 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
         (put_topic("%DLQ%g", 1, 1, "+message.type=FIFO"), "are NORMAL"),
         (list(json!([{ "topicName": "new" }, { "topicName": "a b" }])), "not allowed"),
         (list(json!(vec![json!({ "topicName": "new" }); 1_001])), "1001 entries"),
-        (with("retryQueueNums", json!(2)), "retryQueueNums=2"),
-        (with("brokerId", json!(1)), "brokerId=1"),
-        (with("notifyConsumerIdsChangedEnable", json!(false)), "must be true"),
+        (with("retryQueueNums", json!(0)), "retryQueueNums=0"),
         (with("attributes", json!({ "+lite.bind.topic": "t" })), "lite.bind.topic"),
         (
             with("groupRetryPolicy", json!({ "customizedRetryPolicy": { "next": [86_400_001] } })),
@@ -162,6 +160,17 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
     // What an older tool does not send keeps its value.
     ok(client, put_topic("t", 4, 4, "")).await;
     ok(client, put_group(&json!({ "groupName": "g", "retryMaxTimes": 2 }))).await;
+    let tuning = json!({ "groupName": "g", "retryQueueNums": 2, "brokerId": 1, "notifyConsumerIdsChangedEnable": false });
+    for without_effect in [
+        put_group(&tuning),
+        put_topic("t", 4, 4, "").with("topicFilterType", "MULTI_TAG"),
+        Frame::request(request::DELETE_TOPIC_IN_BROKER).with("topic", "a b"),
+        Frame::request(request::DELETE_SUBSCRIPTIONGROUP).with("groupName", "a b"),
+        Frame::request(request::GET_SUBSCRIPTIONGROUP_CONFIG).with("group", "TOOLS_CONSUMER"),
+        Frame::request(request::UPDATE_BROKER_CONFIG).with_body("slaveReadEnable=true"),
+    ] {
+        ok(client, without_effect).await;
+    }
     assert_eq!((topic(client, "t").await, group(client, "g").await), before);
     let all = get(client, Frame::request(request::GET_ALL_TOPIC_CONFIG)).await;
     assert_eq!(all["topicConfigTable"], json!({ "t": before.0 }));
@@ -245,7 +254,7 @@ async fn offset_without_a_message_is_a_miss_and_not_corruption() {
     let client = &mut connect(&configs[0]).await;
     ok(client, put_topic("t", 1, 1, "")).await;
     let offset = |sent: Frame| offset_of_message_id(&sent.fields["msgId"]).expect("an offset id");
-    let first = offset(ok(client, send("t", 0, "first", &[("KEYS", "k")])).await);
+    let first = offset(ok(client, send("t", 0, "first", &[("KEYS", "k"), ("UNIQ_KEY", "ID")])).await);
     let (body, distance) = body_with_a_pointer(first + 8);
     let imitation = offset(ok(client, send("t", 0, body, &[])).await) + distance;
 
@@ -260,7 +269,10 @@ async fn offset_without_a_message_is_a_miss_and_not_corruption() {
         Frame::request(request::QUERY_MESSAGE).with("topic", "t").with("key", "k").with("maxNum", 1_000);
     let until = |end: i64| query.clone().with("beginTimestamp", -1).with("endTimestamp", end);
     assert_eq!(bodies(&ok(client, until(i64::MAX)).await), ["first"]);
-    assert_eq!(client.call(until(0)).await.expect("a response").code, response::QUERY_NOT_FOUND);
+    assert_eq!(bodies(&ok(client, until(i64::MAX).with("key", "ID")).await), ["first"]);
+    for miss in [until(0), until(i64::MAX).with("key", ""), until(i64::MAX).with("topic", "u")] {
+        assert_eq!(client.call(miss).await.expect("a response").code, response::QUERY_NOT_FOUND);
+    }
     stop(brokers).await;
 }
 

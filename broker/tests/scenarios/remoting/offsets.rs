@@ -210,10 +210,10 @@ async fn queue_offsets_are_found_by_position_and_time() {
         assert_eq!(offset(client, search.clone()).await, lower, "{time} in {times:?}");
         assert_eq!(offset(client, search.with("boundaryType", "UPPER")).await, upper, "{time} in {times:?}");
     }
-    assert_eq!(
-        code(client, about_queue(request::GET_MAX_OFFSET).with("topic", "u")).await,
-        response::TOPIC_NOT_EXIST
-    );
+    for (name, value) in [("topic", "u"), ("queueId", "1000"), ("queueId", "-1")] {
+        assert_eq!(offset(client, about_queue(request::GET_MAX_OFFSET).with(name, value)).await, 0, "{name}");
+    }
+    assert_eq!(code(client, query("g").with("queueId", -1)).await, response::QUERY_NOT_FOUND);
     stop(brokers).await;
 }
 

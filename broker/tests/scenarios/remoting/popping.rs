@@ -152,6 +152,7 @@ async fn handle_does_not_name_a_message_of_a_recreated_topic() {
     assert_eq!(code(client, pop("g", "t")).await, response::TOPIC_NOT_EXIST);
     put_topic(config, "t", MessageType::Normal).await;
     produce(client, &["new"]).await;
+    assert_eq!(code(client, pop("g", "t").with("maxMsgNums", 0)).await, response::POLLING_TIMEOUT);
     let new = handles(&ok(client, pop("g", "t")).await).remove(0);
     assert_eq!(code(client, ack(&old)).await, response::NO_MESSAGE);
     ok(client, change(&new, 0)).await;
@@ -183,7 +184,7 @@ async fn polls_wait_filter_and_end_with_their_connection() {
     assert_eq!(code(client, sql.clone().with("queueId", 0)).await, response::POLLING_TIMEOUT);
     assert_eq!(bodies(&ok(client, sql.clone().with("queueId", 1)).await), ["c"]);
     assert_eq!(code(client, sql.with("exp", "amount >")).await, response::SUBSCRIPTION_PARSE_FAILED);
-    for (name, value) in [("invisibleTime", "0"), ("maxMsgNums", "-1"), ("queueId", "4")] {
+    for (name, value) in [("invisibleTime", "-1"), ("maxMsgNums", "-1"), ("queueId", "4")] {
         let rejected = client.call(pop("g", "t").with(name, value)).await.expect("a response");
         assert!(
             rejected.code != response::POLLING_TIMEOUT && rejected.remark.contains(value),

@@ -51,6 +51,7 @@ async fn message_is_retried_up_to_the_limit_and_then_dead_lettered_across_leader
         let origin =
             ["RETRY_TOPIC", "ORIGIN_MESSAGE_ID", "UNIQ_KEY", "TAGS"].map(|key| property(&record, key));
         assert_eq!(origin, ["t", "ID", "ID", "tag"].map(Some));
+        assert_eq!(property(&record, "DELAY"), Some(if round < 3 { "1" } else { "0" }));
         offset = record.physical_offset;
     }
     assert_eq!(stored(&configs[0], "%RETRY%g").await, 2);
@@ -95,7 +96,7 @@ async fn send_back_that_is_not_stored_gets_no_response() {
         send_back(half, 1),
         send_back(offset + 1, 1),
         send_back(u64::MAX, 1),
-        send_back(offset, 1).with("group", "absent"),
+        send_back(offset, 1).with("group", "a b"),
     ] {
         assert_ne!(client.call(request.clone()).await.expect("other clients handle an error").code, 0);
         opaques.push(client.send(Frame { language: "GO", ..request }).await.expect("open"));

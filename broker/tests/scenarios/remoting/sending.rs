@@ -163,7 +163,12 @@ async fn invalid_send_fails_alone_with_its_value_and_limit() {
         (send("t", 4, "x", &[]), response::INVALID_PARAMETER, "4 queues"),
         (send("t", 0, "x", &[]).with("e", "x"), response::INVALID_PARAMETER, "field e"),
         (send("absent", 0, "x", &[]), response::TOPIC_NOT_EXIST, "absent"),
-        (send("%RETRY%absent", 0, "x", &[]), response::TOPIC_NOT_EXIST, "absent"),
+        (send("%RETRY%new", 0, "x", &[]), response::SUCCESS, ""),
+        (send("%DLQ%TOOLS_CONSUMER", 0, "x", &[]), response::TOPIC_NOT_EXIST, "TOOLS_CONSUMER"),
+        (send("SCHEDULE_TOPIC_XXXX", 0, "x", &[]), response::NO_PERMISSION, "reserved"),
+        (send("t", 0, "x", &[("UNIQ_KEY", &long[..256])]), response::MESSAGE_ILLEGAL, "256 bytes"),
+        (send("t", 0, "x", &[("TRAN_MSG", "true")]).with("a", ""), response::MESSAGE_ILLEGAL, "0 bytes"),
+        (send("t", 0, "ok", &[("UNIQ_KEY", " ")]).with("a", &long[..256]), response::SUCCESS, ""),
         (send("a/b", 0, "x", &[]), response::INVALID_PARAMETER, "'/'"),
         (send("t", 0, "ok", &[("__SHARDINGKEY", "any queue")]), response::SUCCESS, ""),
     ];
@@ -175,7 +180,7 @@ async fn invalid_send_fails_alone_with_its_value_and_limit() {
         let response = client.response(opaque).await.expect("a response");
         assert!(response.code == code && response.remark.contains(text), "{text}: {response:?}");
     }
-    assert_eq!(stored(&configs[0], "t").await, 4);
+    assert_eq!(stored(&configs[0], "t").await, 5);
     stop(brokers).await;
 }
 
@@ -191,6 +196,8 @@ async fn delayed_messages_appear_when_due_unless_recalled() {
     ok(&mut client, send("t", 0, "timer", &[("TIMER_DELAY_MS", "1500")])).await;
     let recall = Frame::request(request::RECALL_MESSAGE).with("topic", "t");
     let recall = recall.with("recallHandle", recalled.text("recallHandle").expect("a handle"));
+    let malformed = client.call(recall.clone().with("recallHandle", "x")).await.expect("a response");
+    assert_eq!(malformed.code, response::ILLEGAL_OPERATION);
     assert_eq!(ok(&mut client, recall).await.text("msgId"), Ok("R"));
     read(&mut client, "t", 0, 1).await;
     assert!(sent.elapsed() >= Duration::from_millis(990), "{:?}", sent.elapsed());

@@ -44,7 +44,7 @@ final class BrokerCases {
         c.mqadmin("getBrokerConfig -b %s", address).hasRow("fileReservedTime", "=", 96);
         c.mqadmin("updateNamesrvConfig -k logging.level -v info").has("success");
         c.rejected(3, "queryMsgByOffset", "queryCq -b %s -t %s -q 0 -i 0", address, c.topic);
-        c.rejected(29, "at run time", "updateNamesrvConfig -k orderMessageEnable -v true");
+        c.rejected(29, "at run time", "updateNamesrvConfig -k orderMessageEnable -v false");
         if (c.isVersion5) {
             c.rejected(3, "mqadmin status", "haStatus -b %s", address);
         }

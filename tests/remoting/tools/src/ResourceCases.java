@@ -47,7 +47,7 @@ final class ResourceCases {
             .hasRows(masters.size(), "consumeEnable", "=", false)
             .hasRows(masters.size(), "consumeBroadcastEnable", "=", true);
         if (c.isRaftMq) {
-            c.rejected(29, "retryQueueNums=2", "updateSubGroup -b %s -g %s -q 2", masters.firstEntry().getValue(), c.group);
+            c.rejected(29, "retryQueueNums=0", "updateSubGroup -b %s -g %s -q 0", masters.firstEntry().getValue(), c.group);
         }
         c.mqadmin("deleteSubGroup -c %s -g %s -r true", c.cluster.name, c.group).has("success");
         for (String address : masters.values()) {

@@ -91,10 +91,11 @@ pub(crate) async fn consumers(call: &Call, leader: Leader<'_>) -> Result<Frame> 
         None => connection(&member.client_id, "", "OTHER", 0),
     });
     let grpc = consumers.grpc.iter().map(|(id, client)| grpc_connection(id, client));
+    let pops = consumers.remoting.last().is_some_and(|member| member.registration.style() == Style::Pop);
     Ok(Frame::ok().with_json(&json!({
         "connectionSet": remoting.chain(grpc).collect::<Vec<_>>(),
         "subscriptionTable": subscriptions(&consumers),
-        "consumeType": if push { "CONSUME_PASSIVELY" } else { "CONSUME_ACTIVELY" },
+        "consumeType": if pops { "CONSUME_POP" } else if push { "CONSUME_PASSIVELY" } else { "CONSUME_ACTIVELY" },
         "messageModel": if broadcasting { "BROADCASTING" } else { "CLUSTERING" },
         "consumeFromWhere": match start {
             Start::LastOffset => "CONSUME_FROM_LAST_OFFSET",

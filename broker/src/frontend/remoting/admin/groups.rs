@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use mq_protocol::cluster::{DeleteSubscriptionGroupRequest, ExponentialPolicy, PutSubscriptionGroupRequest};
-use mq_protocol::names;
+use mq_protocol::names::{self, Problem};
 use mq_remoting::{Frame, Rejection};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::{
@@ -18,7 +17,9 @@ use crate::service::data::{DEFAULT_BACKOFF_MS, Exponential, MAX_BACKOFF_STEPS, S
 const DEFAULT_ATTRIBUTES: [(&str, &str); 1] = [("priority.factor", "100")];
 
 /// RocketMQ's `SubscriptionGroupConfig`. An absent setting, which older tools do not know, keeps its value. It omits
-/// `consumeFromMinEnable` and `consumeTimeoutMinute`, which RocketMQ's broker does not use either.
+/// `consumeFromMinEnable` and `consumeTimeoutMinute`, which RocketMQ's broker does not use either, and the settings that
+/// do not change which messages are delivered: `brokerId`, `whichBrokerWhenConsumeSlowly`,
+/// `notifyConsumerIdsChangedEnable` and `subscriptionDataSet`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct GroupConfig {
@@ -29,11 +30,7 @@ struct GroupConfig {
     retry_max_times: Option<i32>,
     group_retry_policy: Option<RetryPolicy>,
     retry_queue_nums: Option<i32>,
-    broker_id: Option<i64>,
-    which_broker_when_consume_slowly: Option<i64>,
-    notify_consumer_ids_changed_enable: Option<bool>,
     group_sys_flag: Option<i32>,
-    subscription_data_set: Option<Vec<IgnoredAny>>,
     attributes: Option<BTreeMap<String, String>>,
 }
 
@@ -67,21 +64,9 @@ struct BackoffList {
 impl GroupConfig {
     fn into_request(self) -> Result<PutSubscriptionGroupRequest, Rejection> {
         names::group(&self.group_name).map_err(|error| Rejection::invalid(error.to_string()))?;
-        require("retryQueueNums", self.retry_queue_nums, 1)?;
-        require("brokerId", self.broker_id, 0)?;
-        // Slow consumers stay with the leader, which 0 asks for.
-        require(
-            "whichBrokerWhenConsumeSlowly",
-            self.which_broker_when_consume_slowly.filter(|id| *id != 0),
-            1,
-        )?;
-        require("notifyConsumerIdsChangedEnable", self.notify_consumer_ids_changed_enable, true)?;
+        // Without a retry queue, RocketMQ discards failed messages. One queue serves as well as several.
+        require("retryQueueNums", self.retry_queue_nums.map(|queues| queues.min(1)), 1)?;
         require("groupSysFlag", self.group_sys_flag, 0)?;
-        if self.subscription_data_set.is_some_and(|set| !set.is_empty()) {
-            return Err(Rejection::invalid(
-                "subscriptionDataSet is not supported; consumers register their own",
-            ));
-        }
         for (key, value) in self.attributes.iter().flatten() {
             require_default_attribute(key, value, &DEFAULT_ATTRIBUTES)?;
         }
@@ -141,12 +126,22 @@ async fn put_all(call: &Call, leader: Leader<'_>, list: Vec<GroupConfig>) -> Res
 
 /// Deletes a consumer group. Its offsets cannot outlive it, whatever `cleanOffset` says.
 pub(crate) async fn delete(call: &Call, _: Leader<'_>) -> Result<Frame> {
-    let (group, name) = (call.broker_group().to_owned(), group_name(call, "groupName")?.to_owned());
+    let name = call.request.optional_text("groupName").unwrap_or_default();
+    // No group has an illegal or reserved name, so there is nothing to delete.
+    if names::group(name).is_err() {
+        return Ok(Frame::ok());
+    }
+    let (group, name) = (call.broker_group().to_owned(), name.to_owned());
     let request = DeleteSubscriptionGroupRequest { group, namespace: String::new(), name };
     deleted(call.admin().delete_subscription_group(&call.cx, &request).await)
 }
 
 pub(crate) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
+    let name = call.request.text("group")?;
+    // A system group is never stored. Clients fill in RocketMQ's defaults.
+    if names::group(name).is_err_and(|invalid| invalid.problem == Problem::Reserved) {
+        return Ok(Frame::ok().with_json(&json!({ "groupName": name })));
+    }
     let name = group_name(call, "group")?;
     let group = call.admin().current_consumer_group(leader, name).await?;
     Ok(Frame::ok().with_json(&describe(&group)))

@@ -7,10 +7,12 @@ use mq_remoting::{Frame, Rejection, response};
 
 use super::super::record;
 use super::{BODY_BYTES_MAX, Call, Leader, Result, require, shorten};
+use crate::model::ErrorCode;
 
 pub(crate) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let request = &call.request;
-    let key = request.text("key")?.to_owned();
+    let missing = || Rejection::new(response::QUERY_NOT_FOUND, "no message has this key in the time range");
+    let key = request.optional_text("key").ok_or_else(missing)?;
     let by_id = request.flag("_UNIQUE_KEY_QUERY") || request.optional_text("indexType") == Some("U");
     if !by_id {
         require("indexType", request.optional_text("indexType"), "K")?;
@@ -22,15 +24,28 @@ pub(crate) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let time = |name| request.number::<i64>(name).map(|ms| ms.max(0).cast_unsigned());
     let query = FindMessagesRequest {
         topic: shorten(request.text("topic")?).to_owned(),
-        by: Some(if by_id { By::MessageId(key) } else { By::Key(key) }),
         begin_ms: time("beginTimestamp")?,
         // 0 would mean no limit.
         end_ms: time("endTimestamp")?.max(1),
         max: request.number("maxNum")?,
         ..FindMessagesRequest::default()
     };
+    let mut hits = Vec::new();
+    // In RocketMQ, a message's id is also one of its keys.
+    for by in [By::Key(key.to_owned()), By::MessageId(key.to_owned())].into_iter().skip(usize::from(by_id)) {
+        let query = FindMessagesRequest { by: Some(by), ..query.clone() };
+        hits = match call.admin().search_messages(leader, query).await {
+            Err(error) if error.code == ErrorCode::TopicNotFound => {
+                return Err(Rejection::new(response::QUERY_NOT_FOUND, error.message).into());
+            }
+            found => found?,
+        };
+        if !hits.is_empty() {
+            break;
+        }
+    }
     let mut body = Vec::new();
-    for hit in call.admin().search_messages(leader, query).await? {
+    for hit in hits {
         let before = body.len();
         record::encode_readable(&hit.delivery(), &hit.topic.name, call, &mut body).await?;
         if before > 0 && body.len() > BODY_BYTES_MAX {
@@ -39,9 +54,7 @@ pub(crate) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
         }
     }
     if body.is_empty() {
-        return Err(
-            Rejection::new(response::QUERY_NOT_FOUND, "no message has this key in the time range").into()
-        );
+        return Err(missing().into());
     }
     // A search waits until the index covers everything that is stored.
     let indexed = (call.service().clock.wall_ms(), call.admin().indexed_offset(leader)?);

@@ -1,7 +1,8 @@
 //! Serves RocketMQ's admin tools: `mqadmin`, the dashboard and the exporter.
 //!
-//! A setting that the broker cannot honour is rejected, unless it has RocketMQ's default value or has no effect in
-//! RocketMQ either. Topics and consumer groups with a namespace have no name in this protocol and are not listed.
+//! A setting that the broker cannot honour is rejected, unless it has RocketMQ's default value or does not change
+//! which messages are delivered. Topics and consumer groups with a namespace have no name in this protocol and are not
+//! listed.
 
 pub(super) mod acl;
 pub(super) mod clients;

@@ -6,11 +6,23 @@ use std::fmt::Write as _;
 
 use mq_protocol::cluster::UpdateSettingsRequest;
 use mq_protocol::names::TRACE_TOPIC;
-use mq_remoting::{Frame, Rejection};
+use mq_remoting::{Frame, Rejection, response};
 use serde_json::{Value, json};
 
 use super::{Call, Result, data_version};
 use crate::service::Replica;
+
+/// RocketMQ's settings that have only one value here.
+const FIXED: [(&str, &str); 7] = [
+    ("flushDiskType", "SYNC_FLUSH"),
+    ("enablePropertyFilter", "true"),
+    ("filterServerNums", "0"),
+    ("slaveReadEnable", "true"),
+    ("msgTraceTopicName", TRACE_TOPIC),
+    ("traceOn", "true"),
+    // In RocketMQ, whether the broker's own connections use TLS.
+    ("useTLS", "false"),
+];
 
 pub(crate) async fn describe(call: &Call, replica: Replica<'_>) -> Result<Frame> {
     let (config, leads) = (&call.admin().replica_config(replica), replica.leads());
@@ -20,7 +32,6 @@ pub(crate) async fn describe(call: &Call, replica: Replica<'_>) -> Result<Frame>
         "brokerName": call.broker_group(),
         "brokerId": if leads { 0 } else { replica.node_id() },
         "brokerRole": if leads { "SYNC_MASTER" } else { "SLAVE" },
-        "flushDiskType": "SYNC_FLUSH",
         "storePathRootDir": config.data.to_string_lossy(),
         "fileReservedTime": config.retention.file_reserved_s.div_ceil(3_600),
         "deleteWhen": hours.join(";"),
@@ -36,24 +47,27 @@ pub(crate) async fn describe(call: &Call, replica: Replica<'_>) -> Result<Frame>
         "transactionCheckMax": config.limits.transaction_checks_max,
         "autoCreateTopicEnable": config.auto_create_topics,
         "autoCreateSubscriptionGroup": config.auto_create_groups,
-        "enablePropertyFilter": true,
-        "filterServerNums": 0,
-        "slaveReadEnable": true,
-        "msgTraceTopicName": TRACE_TOPIC,
-        "traceOn": true,
         "traceTopicEnable": replica.has_topic(TRACE_TOPIC),
-        // In RocketMQ, whether the broker's own connections use TLS.
-        "useTLS": false,
         "raftmq": serde_json::to_value(config).unwrap_or_default(),
     });
-    let mut properties = BTreeMap::new();
+    let mut properties = BTreeMap::from(FIXED.map(|(key, value)| (key.to_owned(), value.to_owned())));
     flatten("", &settings, &mut properties);
     let lines = properties.iter().map(|(key, value)| format!("{key}={}\n", escape(value)));
     Ok(Frame::ok().with("version", data_version(0)).with_body(lines.collect::<String>()))
 }
 
 pub(crate) async fn update(call: &Call, _: Replica<'_>) -> Result<Frame> {
-    let settings = mq_node::settings::from_properties(&call.request.body).map_err(Rejection::invalid)?;
+    let mut settings = mq_node::settings::from_properties(&call.request.body).map_err(Rejection::invalid)?;
+    if settings.iter().any(|setting| setting.key == "brokerConfigPath") {
+        return Err(
+            Rejection::new(response::NO_PERMISSION, "brokerConfigPath cannot change at run time").into()
+        );
+    }
+    let count = settings.len();
+    settings.retain(|setting| !FIXED.contains(&(setting.key.as_str(), setting.value())));
+    if count > 0 && settings.is_empty() {
+        return Ok(Frame::ok());
+    }
     let request = UpdateSettingsRequest { settings, group: call.broker_group().to_owned() };
     call.admin().update_settings(&call.cx, &request).await?;
     Ok(Frame::ok())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mq_protocol::cluster::DeleteTopicRequest;
-use mq_protocol::names::TRACE_TOPIC;
+use mq_protocol::names::{self, Problem, TRACE_TOPIC};
 use mq_protocol::topic_type;
 use mq_remoting::{Frame, Rejection};
 use serde::Deserialize;
@@ -27,7 +27,8 @@ const DEFAULT_ATTRIBUTES: [(&str, &str); 4] = [
 /// RocketMQ's default for a topic in a JSON body.
 const DEFAULT_QUEUES: u32 = 16;
 
-/// RocketMQ's `TopicConfig`. It omits `order`, which takes effect through the name server's `ORDER_TOPIC_CONFIG`.
+/// RocketMQ's `TopicConfig`. It omits `order`, which takes effect through the name server's `ORDER_TOPIC_CONFIG`, and
+/// `topicFilterType`, which has no effect on filters.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct TopicConfig {
@@ -35,7 +36,6 @@ struct TopicConfig {
     read_queue_nums: Option<u32>,
     write_queue_nums: Option<u32>,
     perm: Option<u32>,
-    topic_filter_type: Option<String>,
     topic_sys_flag: Option<i32>,
     attributes: Option<BTreeMap<String, String>>,
 }
@@ -49,14 +49,12 @@ impl TopicConfig {
             read_queue_nums: Some(request.number("readQueueNums")?),
             write_queue_nums: Some(request.number("writeQueueNums")?),
             perm: Some(request.number("perm")?),
-            topic_filter_type: request.optional_text("topicFilterType").map(str::to_owned),
             topic_sys_flag: request.optional("topicSysFlag")?,
             attributes: Some(changes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()),
         })
     }
 
     fn into_settings(self) -> Result<TopicSettings, Rejection> {
-        require("topicFilterType", self.topic_filter_type.as_deref(), "SINGLE_TAG")?;
         require("topicSysFlag", self.topic_sys_flag, 0)?;
         let mut message_type = None;
         for (key, value) in self.attributes.iter().flatten() {
@@ -106,6 +104,10 @@ pub(crate) async fn put_list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 
 pub(crate) async fn delete(call: &Call, _: Leader<'_>) -> Result<Frame> {
     let name = call.request.text("topic")?;
+    // No topic has an illegal name, so there is nothing to delete.
+    if names::topic(name).is_err_and(|invalid| invalid.problem != Problem::Reserved) {
+        return Ok(Frame::ok());
+    }
     validate::topic(&resource("", name)).map_err(model::Error::from)?;
     let (group, name) = (call.broker_group().to_owned(), name.to_owned());
     let request = DeleteTopicRequest { group, namespace: String::new(), name };

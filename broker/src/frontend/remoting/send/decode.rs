@@ -10,7 +10,7 @@ use mq_remoting::routes::AUTO_CREATE_TOPIC;
 use mq_remoting::{Frame, Rejection, batch, request, response, version};
 use mq_runtime::random;
 
-use super::super::Result;
+use super::super::{Result, pop};
 use crate::config::delay_levels;
 use crate::model::{Message, RemotingSend, property};
 use crate::service::validate::BATCH_MESSAGES_MAX;
@@ -21,6 +21,15 @@ const ZLIB: u32 = 0x300;
 /// The default of RocketMQ's consumers.
 const DEFAULT_RECONSUME_TIMES_MAX: i32 = 16;
 const PRODUCER_GROUP_MAX: usize = 255;
+/// The internal topics for which RocketMQ denies the permission to send.
+const FORBIDDEN_TOPICS: [&str; 6] = [
+    "SCHEDULE_TOPIC_XXXX",
+    "RMQ_SYS_TRANS_HALF_TOPIC",
+    "RMQ_SYS_TRANS_OP_HALF_TOPIC",
+    "TRANS_CHECK_MAX_TIME_TOPIC",
+    "SELF_TEST_TOPIC",
+    "OFFSET_MOVED_EVENT",
+];
 
 /// The header of a send or a reply, in its long or short form.
 pub(in super::super) struct Header<'a> {
@@ -57,7 +66,7 @@ impl<'a> Header<'a> {
         let is_short = !matches!(frame.code, request::SEND_MESSAGE | request::SEND_REPLY_MESSAGE);
         let key = |short, long| if is_short { short } else { long };
         Ok(Self {
-            producer_group: frame.text(key("a", "producerGroup"))?,
+            producer_group: frame.optional_text(key("a", "producerGroup")).unwrap_or(""),
             topic: frame.text(key("b", "topic"))?,
             template_topic: frame.optional_text(key("c", "defaultTopic")).unwrap_or(""),
             template_queues: frame.optional(key("d", "defaultTopicQueueNums"))?.unwrap_or(0),
@@ -87,12 +96,9 @@ fn illegal(remark: impl Into<String>) -> Rejection {
 }
 
 pub(super) fn send(header: &Header<'_>, frame: &Frame) -> Result<Send> {
-    let length = header.producer_group.len();
-    if length > PRODUCER_GROUP_MAX {
-        return Err(illegal(format!(
-            "the producer group has {length} bytes; the limit is {PRODUCER_GROUP_MAX}"
-        ))
-        .into());
+    if FORBIDDEN_TOPICS.contains(&header.topic) {
+        let remark = format!("topic {:?} is reserved", header.topic);
+        return Err(Rejection::new(response::NO_PERMISSION, remark).into());
     }
     names::topic(header.topic)?;
     let dead_letters = header.dead_letter_topic(frame.version);
@@ -135,7 +141,7 @@ fn batch_messages(header: &Header<'_>, body: &Bytes) -> Result<Vec<Message>> {
 
 fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8]) -> Result<Message> {
     let properties = Properties::parse(properties).map_err(|error| illegal(error.to_string()))?;
-    properties.get(name::UNIQ_KEY).filter(|id| !id.is_empty()).map_or(Ok(()), names::message_id)?;
+    own_id(&properties).map_or(Ok(()), names::message_id).map_err(|error| illegal(error.to_string()))?;
     let delay_ms = delay_ms(&properties)?;
     // A consumer's copy of a committed message can still have the property.
     let is_half = properties.get(name::TRAN_MSG).is_some_and(|value| value.eq_ignore_ascii_case("true"))
@@ -143,6 +149,12 @@ fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8]) -> Re
         && !(header.reconsume_times > 0 && delay_ms.is_some());
     if is_half && (delay_ms.is_some() || properties.get(name::TIMER_DELIVER_MS).is_some()) {
         return Err(illegal("a transactional message cannot be delayed").into());
+    }
+    // Only a transaction needs its producer group, for the checks.
+    let (group, length) = (header.producer_group, header.producer_group.len());
+    if is_half && !(1..=PRODUCER_GROUP_MAX).contains(&length) {
+        let remark = format!("the producer group has {length} bytes; expected 1 to {PRODUCER_GROUP_MAX}");
+        return Err(illegal(remark).into());
     }
     let mut system_flag = if is_half { FLAG_TRANSACTION_PREPARED } else { 0 };
     if header.system_flag & FLAG_COMPRESSED != 0 {
@@ -162,7 +174,7 @@ fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8]) -> Re
         born_timestamp: Some(header.born_timestamp),
         check_after_ms: immunity_s.map(|seconds| seconds.saturating_mul(1_000)),
         remoting: Some(RemotingSend {
-            producer_group: header.producer_group.to_owned(),
+            producer_group: group[..group.floor_char_boundary(PRODUCER_GROUP_MAX)].to_owned(),
             delay_ms,
             create_queues: creates.then_some(header.template_queues),
             ..RemotingSend::default()
@@ -190,15 +202,20 @@ fn delay_ms(properties: &Properties<'_>) -> Result<Option<u64>, Invalid> {
         .or(number(name::TIMER_DELAY_MS)?))
 }
 
+/// Returns the id that the producer gave a message. The Go client gives the messages of a batch none.
+fn own_id<'a>(properties: &'a Properties<'_>) -> Option<&'a str> {
+    properties.get(name::UNIQ_KEY).filter(|id| !id.trim().is_empty())
+}
+
 /// Sorts the properties, so that every attempt of a send has the same bytes, and adds a missing message id.
 fn normalize(properties: &Properties<'_>, transaction_of: Option<&str>) -> Result<Bytes, Rejection> {
+    let is_unnamed = own_id(properties).is_none();
     let is_kept = |(key, value): &(&str, &str)| {
-        let is_replaced =
-            *key == name::TRAN_MSG || (*key == name::PRODUCER_GROUP && transaction_of.is_some());
+        let is_replaced = [name::TRAN_MSG, pop::HANDLE].contains(key)
+            || (*key == name::UNIQ_KEY && is_unnamed)
+            || (*key == name::PRODUCER_GROUP && transaction_of.is_some());
         !key.is_empty() && !value.is_empty() && !is_replaced
     };
-    // The Go client gives the messages of a batch no id.
-    let is_unnamed = properties.get(name::UNIQ_KEY).is_none_or(str::is_empty);
     let id = is_unnamed.then(|| format!("{:016X}{:016X}", random::u64(), random::u64()));
     let half = transaction_of
         .into_iter()
