@@ -315,6 +315,17 @@ pub(super) fn info(group: &SubscriptionGroup) -> SubscriptionGroupInfo {
     }
 }
 
+/// Returns the settings of a consumer group that is created on first use.
+pub(super) fn defaults(name: &str) -> SubscriptionGroup {
+    attributes(SubscriptionGroupInfo {
+        name: name.to_owned(),
+        max_attempts: crate::state::DEFAULT_MAX_ATTEMPTS,
+        consume_enabled: true,
+        broadcast_enabled: true,
+        ..SubscriptionGroupInfo::default()
+    })
+}
+
 /// Converts a remote group. Its incarnation has no meaning outside its broker group.
 fn attributes(info: SubscriptionGroupInfo) -> SubscriptionGroup {
     let backoff = |ExponentialPolicy { initial_ms, max_ms, multiplier_percent }| Exponential {

@@ -10,6 +10,7 @@ use super::{AdminService, TopicSettings};
 use crate::model::{BrokerError, Result, resource};
 use crate::service::Leader;
 use crate::service::clients::{Client, ClientSelector};
+use crate::service::consumer_group::defaults;
 use crate::state::{Member, StateView, SubscriptionGroup, Topic};
 
 /// How many topics or consumer groups of a list are written at a time.
@@ -43,7 +44,8 @@ impl AdminService {
         Ok(leader.current().await?.topics_with_index())
     }
 
-    /// Returns a consumer group's settings. A broker group without a copy would take them from another one on first use.
+    /// Returns a consumer group's settings, or those that it would get on first use. Without them, RocketMQ's proxy may
+    /// allow a new group no attempt.
     pub(crate) async fn current_consumer_group(
         &self,
         leader: Leader<'_>,
@@ -53,6 +55,7 @@ impl AdminService {
             Some(group) => Some(group),
             None => self.broker.consumer_group(&resource("", name)).await?,
         };
+        let group = group.or_else(|| leader.group.settings().auto_create_groups.then(|| Arc::new(defaults(name))));
         Ok(group.ok_or_else(|| BrokerError::UnknownGroup { group: name.to_owned() })?)
     }
 

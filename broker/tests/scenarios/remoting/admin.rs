@@ -54,7 +54,9 @@ async fn follower_serves_changes_progress_and_rates() {
     let (client, grpc) = (&mut connect(follower).await, support::Client::for_node(follower));
     ok(client, put_topic("t", 1, 1, "")).await;
     assert_eq!(topic(client, "t").await["attributes"], json!({ "message.type": "NORMAL" }));
+    let before_creation = group(client, "g").await;
     ok(client, put_group(&json!({ "groupName": "g" }))).await;
+    assert_eq!(group(client, "g").await, before_creation);
     for body in ["a", "b", "c"] {
         grpc.store(message("t", body)).await;
     }
