@@ -113,11 +113,8 @@ fn open_parts(
     store.check(&log, files.vote())?;
     let machine = Machine::load(&store.state(), Windows::new(meta.segment_size)).map_err(apply_error)?;
     let queues = QueueTable::open_with(Arc::clone(&fs), &dir.join("consumequeue"), queue_config)?;
-    let source = StateQueues {
-        state: Arc::downgrade(&store.state()),
-        log: log.clone(),
-        segment_size: meta.segment_size,
-    };
+    let (state, segment_size) = (store.state(), meta.segment_size);
+    let source = StateQueues { state: Arc::downgrade(&state), log: log.clone(), segment_size };
     let missing = queues.truncate_and_verify(&machine.tails(), &store.queue_ranges(), Arc::new(source))?;
     let rebuild = Rebuild::start(&queues, missing)?;
     let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
@@ -135,7 +132,6 @@ fn open_parts(
         || Arc::new(watch::Sender::new(applied.index.0)),
         |previous| Arc::clone(&previous.topics_changed),
     );
-    let state = store.state();
     let schedule = |families, schedule: &Schedule, previous: Option<&Arc<ScheduleView>>| {
         let notifier = previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.notifier));
         let view = ScheduleView::new(&state, families, notifier);

@@ -118,6 +118,17 @@ fn meta_layout(key: &[u8]) -> Option<(&'static str, &[u8], Layout)> {
     Some((name, rest, (key_fields, value_fields, Vec::new())))
 }
 
+/// Returns the name and the text of a row in `meta` that stores a command.
+fn meta_command(key: &[u8], value: &[u8]) -> Option<(&'static str, String)> {
+    if key.starts_with(SUBSCRIPTION_PREFIX) {
+        Some(("subscription", format!("{:?}", SubscriptionCommand::decode(value).ok()?)))
+    } else if key.starts_with(REQUEST_MODE_PREFIX) {
+        Some(("request_mode", format!("{:?}", RequestModeCommand::decode(value).ok()?)))
+    } else {
+        None
+    }
+}
+
 fn take<'a>(bytes: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
     let (head, rest) = bytes.split_at_checked(width)?;
     *bytes = rest;
@@ -168,11 +179,8 @@ pub(crate) fn describe_row(family: usize, key: &[u8], value: &[u8], line: Line) 
     if let Some((name, mut key, layout)) = meta_layout(key).filter(|_| family == META) {
         return add(add(line.with("name", name.to_owned()), &mut key, &layout.0), &mut &*value, &layout.1);
     }
-    if let Some(record) = in_meta(SUBSCRIPTION_PREFIX).and_then(|_| SubscriptionCommand::decode(value).ok()) {
-        return line.with("name", "subscription".to_owned()).with("record", format!("{record:?}"));
-    }
-    if let Some(record) = in_meta(REQUEST_MODE_PREFIX).and_then(|_| RequestModeCommand::decode(value).ok()) {
-        return line.with("name", "request_mode".to_owned()).with("record", format!("{record:?}"));
+    if let Some((name, record)) = meta_command(key, value).filter(|_| family == META) {
+        return line.with("name", name.to_owned()).with("record", record);
     }
     if let Some(key) = in_meta(SETTING_PREFIX) {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
