@@ -187,7 +187,7 @@ fn check_settings_commands(cluster: &Cluster) {
     cluster.admin("updateTopicPerm -t absent -p 4").exits(3, "does not exist");
     cluster.admin(r#"updatesubgroup -g five -q 1 -p {"customizedRetryPolicy":{"next":[7]}}"#).run();
     assert_eq!(cluster.admin("getConsumerConfig -g five").json()[1]["retry_pauses_ms"], json!([7]));
-    cluster.admin("updateSubGroup -g five -q 2").exits(2, "-q 2 is not supported");
+    cluster.admin("updateSubGroup -g five -q 2").exits(0, "-q has no effect");
     cluster.admin("electMaster -b 1").exits(2, "transferLeader");
 
     cluster.admin("wipeWritePerm -b a").exits(0, "now read-only");

@@ -16,8 +16,6 @@ root=$(cd "$here/../../.." && pwd)
 # shellcheck source=tests/timing/timers.sh
 . "$root/tests/timing/timers.sh"
 readonly CLUSTER=$root/deploy/cluster.sh JVM=(-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData)
-# The options that give RaftMQ RocketMQ's defaults.
-readonly ROCKETMQ_DEFAULTS=(--set auto_create_topics=true --set remoting.vip_channel=true)
 
 usage() { echo "error: $*" >&2; sed -n '2,12s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
@@ -55,7 +53,7 @@ finish() {
 }
 
 start_raftmq() {
-  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 2 --port-base auto --timers "$(stable_timers)" "${ROCKETMQ_DEFAULTS[@]}" \
+  "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 2 --port-base auto --timers "$(stable_timers)" --rocketmq-defaults \
     >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
   RAFTMQ_NAMESRV=$("$CLUSTER" endpoints --dir "$work/cluster" | sed -n 's/^NAMES=//p' | tr , ';')
   "$bin/mqadmin" --namesrv "${RAFTMQ_NAMESRV//;/,}" topic create --topic RMQ_SYS_TRACE_TOPIC --queues 1 >>"$work/up.log"

@@ -55,7 +55,8 @@ impl AdminService {
             Some(group) => Some(group),
             None => self.broker.consumer_group(&resource("", name)).await?,
         };
-        let group = group.or_else(|| leader.group.settings().auto_create_groups.then(|| Arc::new(defaults(name))));
+        let group =
+            group.or_else(|| leader.group.settings().auto_create_groups.then(|| Arc::new(defaults(name))));
         Ok(group.ok_or_else(|| BrokerError::UnknownGroup { group: name.to_owned() })?)
     }
 

@@ -108,7 +108,7 @@ fn apply(
         (Treatment::RenameWithoutPort(long), Some(value)) if !value.contains(':') => Ok(renamed(long)),
         (Treatment::Implied, None) => Ok(Some(Vec::new())),
         (Treatment::Unsupported(reason), _) => Err(rejected(option, reason)),
-        (Treatment::Only(..) | Treatment::Unused, None) => {
+        (Treatment::Only(..) | Treatment::Unused(_), None) => {
             Err(CliError::usage(format!("{option} requires a value")))
         }
         (Treatment::Only(values, reason), Some(value))
@@ -116,9 +116,9 @@ fn apply(
         {
             Err(rejected(&format!("{option} {value}"), reason))
         }
-        (treatment @ (Treatment::Only(..) | Treatment::Unused), Some(_)) => {
-            if matches!(treatment, Treatment::Unused) {
-                output::warning(format!("{option} has no effect, as in RocketMQ's broker"));
+        (treatment @ (Treatment::Only(..) | Treatment::Unused(_)), Some(_)) => {
+            if let Treatment::Unused(reason) = treatment {
+                output::warning(format!("{option} has no effect: {reason}"));
             }
             rest.next_if(|_| attached.is_none());
             Ok(Some(Vec::new()))

@@ -18,8 +18,8 @@ pub(super) enum Treatment {
     Implied,
     /// These values ask for what RaftMQ does anyway. The text explains the rejection of any other.
     Only(&'static [&'static str], &'static str),
-    /// RocketMQ stores its value and never uses it.
-    Unused,
+    /// It does not change which messages are delivered. A warning gives this reason why it has no effect.
+    Unused(&'static str),
     Unsupported(&'static str),
 }
 
@@ -67,11 +67,11 @@ pub(super) const FLAGS: &[Flag] = &[
     flag(&["skipAccumulatedMessage"], &["-f", "--force"], Only(&["true"], "without it, RocketMQ skips nothing")),
     flag(&["topicList"], &["-c"], RenameWithoutValue("--clusterModel")),
     flag(&["topicRoute"], &["-l", "--list"], Implied),
-    flag(GROUP, &["-m", "--consumeFromMinEnable"], Unused),
-    flag(GROUP, &["-q", "--retryQueueNums"], Only(&["1"], "a retry topic has one queue in each broker group")),
-    flag(GROUP, &["-i", "--brokerId"], Only(&["0"], LEADER_SERVES)),
-    flag(GROUP, &["-w", "--whichBrokerWhenConsumeSlowly"], Only(&["0", "1"], LEADER_SERVES)),
-    flag(GROUP, &["-a", "--notifyConsumerIdsChanged"], Only(&["true"], "consumers are always notified")),
+    flag(GROUP, &["-m", "--consumeFromMinEnable"], Unused("RocketMQ's broker does not use it either")),
+    flag(GROUP, &["-q", "--retryQueueNums"], Unused("a retry topic has one queue in each broker group")),
+    flag(GROUP, &["-i", "--brokerId"], Unused(LEADER_SERVES)),
+    flag(GROUP, &["-w", "--whichBrokerWhenConsumeSlowly"], Unused(LEADER_SERVES)),
+    flag(GROUP, &["-a", "--notifyConsumerIdsChanged"], Unused("consumers are always notified")),
     flag(GROUP, &["--attributes"], Unsupported("consumer groups have no attributes")),
     flag(&["updateTopic"], &["-u", "--unit", "-s", "--hasUnitSub"], Only(&["false"], NO_UNITS)),
 ];
