@@ -113,14 +113,12 @@ async fn tools_list_topics_and_change_entries() {
     assert_eq!(call(client, query("hidden")).await.code, response::TOPIC_NOT_EXIST);
     let queues = body(client, query("orders")).await["queueDatas"][0].take();
     assert_eq!([&queues["readQueueNums"], &queues["writeQueueNums"]], [4, 3]);
+    let system = json!(["TBW102", "BenchmarkTest", "test", "test_REPLY_TOPIC", "broker-a"]);
     for (request, expected) in [
         (Frame::request(request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER), json!(["orders"])),
         (Frame::request(request::GET_TOPICS_BY_CLUSTER).with("cluster", "test"), json!(["orders"])),
         (Frame::request(request::GET_TOPICS_BY_CLUSTER).with("cluster", "other"), json!([])),
-        (
-            Frame::request(request::GET_SYSTEM_TOPIC_LIST_FROM_NS),
-            json!(["TBW102", "BenchmarkTest", "test", "test_REPLY_TOPIC", "broker-a"]),
-        ),
+        (Frame::request(request::GET_SYSTEM_TOPIC_LIST_FROM_NS), system),
         (Frame::request(request::GET_UNIT_TOPIC_LIST), json!([])),
     ] {
         assert_eq!(body(client, request).await["topicList"], expected);

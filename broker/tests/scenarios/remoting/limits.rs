@@ -83,7 +83,7 @@ async fn largest_properties_survive_a_retry_and_a_dead_letter() {
     for (topic, next_level) in [("t", Some(1)), ("%RETRY%g", Some(-1)), ("%DLQ%g", None)] {
         let pulled = eventually(client, pull("g", topic, 0, 0, 5_000), response::SUCCESS).await;
         let [record] = records(&pulled)[..] else { panic!("expected one message in {topic}") };
-        assert!(properties.iter().all(|(key, value)| property(&record, key) == Some(value)), "{topic}");
+        assert!(properties.iter().all(|(key, value)| property(&record, key) == Some(*value)), "{topic}");
         if let Some(level) = next_level {
             ok(client, send_back(record.physical_offset, level)).await;
         }

@@ -7,6 +7,7 @@ use mq_broker::Config;
 use mq_broker::config::{GroupSection, PortSection};
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::message_admin_client::MessageAdminClient;
+use mq_protocol::cluster::placement_admin_client::PlacementAdminClient;
 use mq_protocol::cluster::{
     ConsumerGroupLag, GetBacklogRequest, GetConsumerProgressRequest, ListClientsRequest,
     PutSubscriptionGroupRequest, PutTopicRequest,
@@ -212,7 +213,9 @@ async fn a_dropped_topic_has_no_lag_while_the_group_runs() {
         let stats = Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "g").with("topic", "u");
         let stats = ok(&mut cluster.connect(0).await, stats).await;
         let is_listed = String::from_utf8_lossy(&stats.body).contains(r#""brokerOffset":20"#);
-        let backlog = admin(&cluster.configs[0]).get_backlog(GetBacklogRequest::default()).await;
+        let backlog = PlacementAdminClient::new(channel(&cluster.configs[0].api_listen))
+            .get_backlog(GetBacklogRequest::default())
+            .await;
         let backlog =
             backlog.expect("a response").into_inner().topics.into_iter().find(|topic| topic.name == "u");
         (lag, is_listed, backlog.expect("listed").consumers[0].messages)

@@ -149,9 +149,8 @@ pub(super) async fn deduplication(c: &mut Actor) -> Step {
     Ok(())
 }
 
-/// The configured limits apply exactly, and a rejected request stores nothing.
-pub(super) async fn limits(c: &mut Actor) -> Step {
-    c.create(MessageType::Normal, 1).await?;
+/// Sends bodies and properties at their limits and beyond.
+async fn size_limits(c: &mut Actor) -> Step {
     let setting = |key| c.context.setting(key).map(|value| value as usize);
     let body_max = setting("limits.body_bytes_max")
         .filter(|max| setting("log.frame_limit").is_none_or(|frame| 2 * max <= frame));
@@ -188,6 +187,13 @@ pub(super) async fn limits(c: &mut Actor) -> Step {
             )?;
         }
     }
+    Ok(())
+}
+
+/// The configured limits apply exactly, and a rejected request stores nothing.
+pub(super) async fn limits(c: &mut Actor) -> Step {
+    c.create(MessageType::Normal, 1).await?;
+    size_limits(c).await?;
     let late = c.context.setting("limits.delay_ms_max").unwrap_or(40 * 86_400_000) + 600_000;
     let mut delayed = [Draft { timing: Timing::AfterMs(late), ..c.draft() }];
     rejected(

@@ -150,7 +150,7 @@ mod tests {
             let (response, task) =
                 self.attempts.start(queue.into(), Some(PATIENCE), locking.boxed(), on_late);
             if let Some(task) = task {
-                tokio::spawn(task);
+                mq_runtime::tasks::spawn("lock queues", task);
             }
             response.await.is_ok()
         }
