@@ -252,8 +252,8 @@ pub struct Limits {
     /// Maximum number of messages in a receive response. Official push consumers are told to ask for at most 32.
     /// Default 256; range 1 to 1,024.
     pub receive_batch_max: u32,
-    /// Maximum number of messages in the response to a remoting pull, within `limits.receive_batch_max`. Default 32; range
-    /// 1 to 1,024.
+    /// Maximum number of messages in the response to a remoting pull. Default 32, or `limits.receive_batch_max` if that is
+    /// lower; range 1 to 1,024.
     pub pull_batch_max: u32,
     /// Maximum stored bytes in the response to a remoting pull, unless its first message alone is larger. Default 256 KiB;
     /// range 1 byte to 4 MiB.
@@ -325,6 +325,20 @@ impl Limits {
     pub(crate) const RECEIVE_BATCH_LIMIT: u32 = 1_024;
     /// The highest value of `properties_count_max`. An encoded property with a value takes at least four bytes.
     pub(crate) const PROPERTIES_COUNT_LIMIT: u32 = 8_192;
+
+    /// Returns the latest first check of a transaction that leaves time for all others before it expires.
+    pub(crate) fn last_first_check_ms(&self) -> u64 {
+        let checking = self.transaction_check_interval_ms.saturating_mul(self.transaction_checks_max.into());
+        self.transaction_age_ms_max.saturating_sub(checking)
+    }
+
+    /// Returns the most messages in the response to a remoting pull.
+    pub(crate) fn pull_batch(&self) -> u32 {
+        match self.pull_batch_max {
+            Self::DEFAULT_RECEIVE_BATCH => self.default_receive_batch(),
+            configured => configured,
+        }
+    }
 
     /// Returns the batch size for clients that do not choose one.
     pub(crate) fn default_receive_batch(&self) -> u32 {

@@ -48,6 +48,9 @@ pub const BENCHMARK_TOPIC: u32 = 9;
 /// A subscription records that its consumers start at a time of their choice.
 pub const START_BY_TIME: u32 = 9;
 
+/// A member of a consumer group records that some of its subscriptions are forbidden.
+pub const FORBIDDEN_SUBSCRIPTIONS: u32 = 9;
+
 /// The highest level this build supports.
 pub const LATEST: u32 = 9;
 

@@ -2,6 +2,8 @@
 //!
 //! Routes list them at once, and a broker group stores its copy when a remoting client first uses it.
 
+use crate::plan::{WRITE, is_derived};
+
 /// The default topic of RocketMQ's benchmark. Releases below feature level 9 reject the name.
 pub const BENCHMARK_TOPIC: &str = "BenchmarkTest";
 
@@ -27,4 +29,10 @@ pub fn queues(
         _ => return None,
     };
     stored.into_iter().all(|copy| copy.write_queues == queues && !copy.takes_fifo).then_some(queues)
+}
+
+/// Returns whether a broker group has topics of its own and none of them takes sends, given their names and permissions.
+pub fn is_closed<'a>(topics: impl IntoIterator<Item = (&'a str, u32)>) -> bool {
+    let mut own = topics.into_iter().filter(|(name, _)| !is_derived(name)).peekable();
+    own.peek().is_some() && own.all(|(_, permission)| permission & WRITE == 0)
 }

@@ -99,6 +99,10 @@ pub trait Registry {
     fn topics(&self) -> Vec<String>;
     /// Returns a topic's entry in [`ORDER_TOPICS`].
     fn order_config(&self, topic: &str) -> Option<String>;
+    /// Returns whether a broker group has topics and none of them takes sends, as during a drain.
+    fn is_closed(&self, _broker_group: &str) -> bool {
+        false
+    }
     /// Returns the most queues that a send gives a missing topic in a broker group, if that is known.
     fn auto_create_queues(&self, _broker_group: &str) -> Option<u32> {
         None
@@ -234,7 +238,8 @@ fn unstored(registry: &impl Registry, topic: &str, stored: &[Queues]) -> Vec<Que
         let stored =
             stored.iter().map(|copy| StoredCopy { write_queues: copy.write, takes_fifo: copy.ordered });
         let queues = predefined::queues((registry.cluster(), &group.name), topic, stored)?;
-        Some(Queues { group, read: queues, write: queues, permission: READ | WRITE, ordered: false })
+        let permission = if registry.is_closed(&group.name) { READ } else { READ | WRITE };
+        Some(Queues { group, read: queues, write: queues, permission, ordered: false })
     };
     groups.into_iter().filter_map(copy).collect()
 }

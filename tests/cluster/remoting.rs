@@ -226,4 +226,9 @@ fn cluster_with_rocketmq_defaults_has_the_predefined_topics() {
         Frame::request(request::GET_MAX_OFFSET).with("topic", "BenchmarkTest").with("queueId", 1_023);
     assert_eq!(wait_for("the offset", TIMEOUT, || call(&all[2], offset.clone())).text("offset"), Ok("0"));
     cluster.admin("-c DefaultCluster updateTopic -t wide -r 4 -w 16 -p 7").exits(0, "16 read queues");
+
+    // A predefined topic must not reopen a drained broker group.
+    cluster.admin("broker-group drain broker-a").run();
+    assert!(call(&all[0], send_request().with("b", "broker-a")).is_none());
+    cluster.admin("topic create --topic later").exits(0, "broker-a is being drained");
 }

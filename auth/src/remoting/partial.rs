@@ -48,5 +48,11 @@ fn retain_topics(object: &mut Value, [group, list]: [&str; 2], permits: &mut Per
     let Some(Value::Array(entries)) = object.get_mut(list) else { return true };
     let count = entries.len();
     entries.retain(|entry| permits(Requirement::USER.topic("", text(entry, "topic"), Actions::SUB)));
-    entries.len() == count || entries.iter().any(|entry| !text(entry, "topic").starts_with(RETRY_PREFIX))
+    if entries.len() == count {
+        return true;
+    }
+    let is_left = entries.iter().any(|entry| !text(entry, "topic").starts_with(RETRY_PREFIX));
+    // The consumer still wants the other topics, so their messages remain lag.
+    object["hasForbidden"] = true.into();
+    is_left
 }

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::{BrokerGroup, Groups};
 use crate::config::Config;
 use crate::model::{Error, ErrorCode};
 use crate::state::{READ, WRITE};
+
+/// Remoting producers refresh their routes every 30 s.
+const ROUTE_GRACE: Duration = Duration::from_secs(60);
 
 /// TOML values by dotted key.
 type Stored = BTreeMap<String, String>;
@@ -17,12 +21,15 @@ type Stored = BTreeMap<String, String>;
 pub(crate) struct SettingsCache {
     configured: Arc<Config>,
     last: RwLock<(Stored, Arc<Config>)>,
+    /// When the write permission was last removed, or else when the node started.
+    closed_at: Mutex<Instant>,
 }
 
 impl SettingsCache {
     pub(crate) fn new(config: &Config) -> Self {
         let configured = Arc::new(config.clone());
-        Self { last: RwLock::new((Stored::new(), Arc::clone(&configured))), configured }
+        let last = RwLock::new((Stored::new(), Arc::clone(&configured)));
+        Self { last, configured, closed_at: Mutex::new(Instant::now()) }
     }
 
     fn get(&self, stored: &Stored) -> Arc<Config> {
@@ -36,7 +43,11 @@ impl SettingsCache {
         // The leader checked a change against its own file, and this node's may differ.
         config.limits.invisible_ms_min = config.limits.invisible_ms_min.min(config.limits.invisible_ms_max);
         let config = Arc::new(config);
-        *self.last.write() = (stored.clone(), Arc::clone(&config));
+        let mut last = self.last.write();
+        if last.1.permission & !config.permission & WRITE != 0 {
+            *self.closed_at.lock() = Instant::now();
+        }
+        *last = (stored.clone(), Arc::clone(&config));
         config
     }
 
@@ -90,6 +101,13 @@ impl BrokerGroup {
     /// Fails unless the broker group's permission allows sends.
     pub(crate) fn require_writable(&self) -> Result<(), Error> {
         self.require_permission(WRITE, "writable")
+    }
+
+    /// Like [`Self::require_writable`], but lets a remoting producer follow a route from before the change. One that goes
+    /// on sending ignores the permission, as with an order configuration.
+    pub(crate) fn require_recently_writable(&self) -> Result<(), Error> {
+        self.require_writable()
+            .or_else(|error| if self.settings.closed_at.lock().elapsed() < ROUTE_GRACE { Ok(()) } else { Err(error) })
     }
 
     fn require_permission(&self, bit: u32, access: &str) -> Result<(), Error> {

@@ -12,6 +12,7 @@ use std::time::Instant;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_protocol::cluster::consumer_registration::{Start, Style};
 use mq_protocol::cluster::{ConsumerRegistration, TopicCommand, item_result, topic_command};
+use mq_protocol::feature_level::FORBIDDEN_SUBSCRIPTIONS;
 use mq_protocol::names::{self, RETRY_PREFIX};
 use mq_protocol::topic_type::takes_fifo;
 use mq_store::Term;
@@ -50,7 +51,10 @@ impl BrokerService {
         };
         let is_broadcasting_puller = registration.broadcasting && registration.style() == Style::Pull;
         let retracts = is_broadcasting_puller && broker.open()?.view.members(&group).is_empty();
-        broker.register_member(&group, &member.client_id, registration, term, deadline).await?;
+        let has_forbidden =
+            registration.has_forbidden && broker.raft.status().feature_level >= FORBIDDEN_SUBSCRIPTIONS;
+        let stored = ConsumerRegistration { has_forbidden, ..registration.clone() };
+        broker.register_member(&group, &member.client_id, &stored, term, deadline).await?;
         if retracts {
             self.retract_subscriptions(broker, &group, term, deadline).await?;
         } else if !registration.broadcasting {
@@ -68,17 +72,19 @@ impl BrokerService {
         term: Term,
         deadline: Instant,
     ) -> Result<()> {
-        let coverage = match registration.start() {
+        let view = &broker.open()?.view;
+        // In POP mode, the client never names its time.
+        let pops = |topic: &Topic| view.group("", &group.name).is_some_and(|group| view.pops(&group, &topic.name));
+        let coverage = |topic: &Topic| match registration.start() {
             Start::FirstOffset => Coverage::Oldest,
-            // In POP mode, the client never names its time.
-            Start::Timestamp if registration.style() != Style::Pop => Coverage::ByTime,
+            Start::Timestamp if !pops(topic) => Coverage::ByTime,
             Start::Timestamp | Start::LastOffset => Coverage::FirstRequest,
         };
         let names = registration.subscriptions.iter().map(|subscription| resource("", &subscription.topic));
         let allowed = names.filter(|topic| validate::subscription(group, topic).is_ok());
         let topics: Vec<_> = allowed.filter_map(|topic| broker.topic("", &topic.name)).collect();
         let subscribe = |topic: Arc<Topic>| async move {
-            self.subscribe(broker, (group, &topic), coverage, term, deadline).await
+            self.subscribe(broker, (group, &topic), coverage(&topic), term, deadline).await
         };
         stream::iter(topics).map(subscribe).buffer_unordered(CONCURRENT_SUBSCRIPTIONS).try_collect().await
     }
@@ -177,9 +183,13 @@ impl BrokerService {
         &self,
         Leader { group: broker, term, deadline }: Leader<'_>,
         request: &LockRequest,
+        only_confirm: bool,
     ) -> Result<Vec<bool>> {
         let topics: Vec<_> = request.queues.iter().map(|(topic, _)| topic.as_str()).collect();
         let group = self.group_of(broker, &request.member, &topics, term, deadline).await?;
+        if only_confirm {
+            return Ok(broker.confirm_locks(&group, request, deadline).await?);
+        }
         Ok(broker.lock_queues(&group, request, term, deadline).await?)
     }
 

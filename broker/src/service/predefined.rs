@@ -12,7 +12,8 @@ use crate::group::BrokerGroup;
 use crate::model::{Resource, Result, resource};
 
 impl BrokerService {
-    /// Returns the number of queues with which `group` creates a missing topic, if it is predefined.
+    /// Returns the number of queues with which `group` creates a missing topic, if it is predefined. A group that
+    /// takes no sends creates none, which would end its drain.
     pub(super) async fn predefined_queues(
         &self,
         group: &BrokerGroup,
@@ -21,6 +22,11 @@ impl BrokerService {
     ) -> Option<u32> {
         let names = (&*self.config.cluster, &*group.name);
         predefined::queues(names, &topic.name, []).filter(|_| names::topic(&topic.name).is_ok())?;
+        let own = group.open().ok()?.view.topics();
+        let permissions = own.iter().map(|topic| (topic.name.as_str(), topic.permission));
+        if group.require_writable().is_err() || predefined::is_closed(permissions) {
+            return None;
+        }
         // The other copies are checked as in the routes. This leaves most of the time for the commit.
         let now = Instant::now();
         self.cluster.sync_copies(topic, now + deadline.saturating_duration_since(now) / 3).await;

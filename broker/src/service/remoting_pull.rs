@@ -200,7 +200,7 @@ impl BrokerService {
             {
                 let created =
                     topics_changed.wait_for(|_| broker.topic(&topic.namespace, &topic.name).is_some());
-                let until = pull.poll_until.min(Instant::now() + self.poll_time_max());
+                let until = pull.poll_until.min(Instant::now() + Duration::from_millis(broker.settings().limits.poll_ms_max));
                 let _ = self
                     .tasks
                     .token()
@@ -252,10 +252,6 @@ impl BrokerService {
         Ok(pulled)
     }
 
-    fn poll_time_max(&self) -> Duration {
-        Duration::from_millis(self.settings().limits.poll_ms_max)
-    }
-
     async fn read_messages(
         &self,
         broker: &BrokerGroup,
@@ -293,10 +289,10 @@ impl BrokerService {
             offset: pull.offset,
             filter: &filter,
             reader: view.group(&pull.source.group.namespace, &pull.source.group.name).map(|group| group.id),
-            batch: pull.batch.min(limits.pull_batch_max.min(limits.receive_batch_max) as usize),
+            batch: pull.batch.min(limits.pull_batch() as usize),
             max_bytes: pull.max_bytes.min(limits.pull_bytes_max.into()),
             report_skipped: true,
-            poll_until: pull.poll_until.min(Instant::now() + self.poll_time_max()),
+            poll_until: pull.poll_until.min(Instant::now() + Duration::from_millis(limits.poll_ms_max)),
             deadline: attempt.cx.respond_by(),
         };
         let response = self.tasks.token().run_until_cancelled(consumer.read_queue(read, authorize)).await;

@@ -26,7 +26,7 @@ use crate::group::BrokerGroup;
 use crate::group::produce::Produce;
 use crate::model::{
     BrokerError, Error, ErrorCode, Forwarding, InvalidRequest, Message, MessageType, RecallRequest,
-    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, property,
+    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, is_derived, property,
     resource,
 };
 use crate::state::WRITE;
@@ -209,6 +209,8 @@ impl BrokerService {
         // As in RocketMQ, a remoting producer may follow its route until the next refresh, unless the topic is ordered.
         if !validate::is_remoting(request) || topic_type::takes_fifo(topic.message_type) {
             group.require_writable()?;
+        } else if !is_derived(&topic.name) {
+            group.require_recently_writable()?;
         }
         let epochs = group.open()?.view.epochs();
         let produce = Produce {

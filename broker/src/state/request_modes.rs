@@ -81,4 +81,9 @@ impl StateView {
     pub(crate) fn request_mode(&self, group: GroupRef, topic: &str) -> Option<RequestMode> {
         self.shared().request_modes.read().get(group, topic)
     }
+
+    /// Returns whether a group's members are told to read a topic in POP mode.
+    pub(crate) fn pops(&self, group: &super::SubscriptionGroup, topic: &str) -> bool {
+        matches!(self.request_mode(group.key(), topic), Some(RequestMode::Pop { .. }))
+    }
 }

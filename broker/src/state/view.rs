@@ -149,8 +149,8 @@ impl StateView {
         members.get(group.key(), client_id).filter(subscribes).or_else(latest).cloned()
     }
 
-    /// Returns the client that has locked a queue, at lease time `now`. Blocks on disk I/O.
-    pub(crate) fn lock_holder(&self, key: &ProgressKey, now: u64) -> Result<Option<String>, StoreError> {
+    /// Returns the client that has locked a queue at lease time `now`, and the number of its request. Blocks on disk I/O.
+    pub(crate) fn lock_holder(&self, key: &ProgressKey, now: u64) -> Result<Option<(String, u32)>, StoreError> {
         self.shared().timers.with_state(|state| locks::holder(state, key, now))
     }
 

@@ -68,21 +68,22 @@ impl Admin {
     /// Reads what a broker group holds. Whatever the listing, the result tells whether it is retired.
     #[doc(hidden)]
     pub async fn contents(&self, group: &str, listing: Listing) -> Result<Contents, AdminError> {
+        let topics = |with_queues| self.list_topics(group, with_queues, Name::default());
         let (topics, consumer_groups) = match listing {
-            Listing::Topics => match self.topics(group, true).await? {
-                topics if topics.is_empty() => (topics, self.subscription_groups(group).await?),
+            Listing::Topics => match topics(true).await? {
+                topics if topics.topics.is_empty() => (topics, self.subscription_groups(group).await?),
                 topics => (topics, Vec::new()),
             },
             Listing::ConsumerGroups => {
                 let (found, marker) = (self.subscription_groups(group).await?, names::retired_marker(group));
                 let is_marked = found.iter().any(|info| info.name == marker);
-                (if is_marked { self.topics(group, false).await? } else { Vec::new() }, found)
+                (if is_marked { topics(false).await? } else { Default::default() }, found)
             }
             Listing::Settings => {
-                tokio::try_join!(self.topics(group, false), self.subscription_groups(group))?
+                tokio::try_join!(topics(false), self.subscription_groups(group))?
             }
         };
-        Ok(Contents::new(group, topics, consumer_groups))
+        Ok(Contents::listed(group, topics, consumer_groups))
     }
 }
 

@@ -48,7 +48,7 @@ impl Admin {
 
     /// Lists the topics of one broker group, optionally with the offsets of their queues.
     pub async fn topics(&self, group: &str, with_queues: bool) -> Result<Vec<TopicInfo>, AdminError> {
-        self.list_topics(group, with_queues, Name::default()).await
+        Ok(self.list_topics(group, with_queues, Name::default()).await?.topics)
     }
 
     /// Lists the named topic, or all if the name is empty or the broker predates that filter.
@@ -57,9 +57,9 @@ impl Admin {
         group: &str,
         with_queues: bool,
         (namespace, name): Name,
-    ) -> Result<Vec<TopicInfo>, AdminError> {
+    ) -> Result<mq_protocol::cluster::ListTopicsResponse, AdminError> {
         let request = ListTopicsRequest { group: group.to_owned(), with_queues, namespace, name };
-        Ok(self.request_group(group, &request, method!(BrokerAdminClient::list_topics)).await?.topics)
+        self.request_group(group, &request, method!(BrokerAdminClient::list_topics)).await
     }
 
     /// Creates a consumer group, or updates the fields set in `request`. Returns whether anything changed.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Name, Plan, Request, Scope, is_derived};
-use crate::cluster::{SubscriptionGroupInfo, TopicInfo};
+use crate::cluster::{ListTopicsResponse, SubscriptionGroupInfo, TopicInfo};
 use crate::names;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub struct Contents {
     pub topics: BTreeMap<Name, TopicInfo>,
     /// Without the marker of a retired broker group.
     pub consumer_groups: BTreeMap<Name, SubscriptionGroupInfo>,
+    /// The broker group's own permission rejects sends.
+    pub rejects_sends: bool,
     fifo_topics: usize,
     is_draining: bool,
 }
@@ -56,9 +58,20 @@ impl Contents {
             state,
             topics: topics.collect(),
             consumer_groups: consumer_groups.collect(),
+            rejects_sends: false,
             fifo_topics,
             is_draining: false,
         }
+    }
+
+    /// Like [`Self::new`], from a broker's response.
+    #[must_use]
+    pub fn listed(
+        broker_group: &str,
+        listing: ListTopicsResponse,
+        consumer_groups: Vec<SubscriptionGroupInfo>,
+    ) -> Self {
+        Self { rejects_sends: listing.read_only, ..Self::new(broker_group, listing.topics, consumer_groups) }
     }
 
     /// Replaces the copy of one topic with the one among `listed`, and drops all other topics.
@@ -165,8 +178,10 @@ impl Inventory {
         }
     }
 
+    /// Returns the number of FIFO topics, or the maximum for a broker group that should get no further one.
     pub(super) fn fifo_topics(&self, broker_group: &str) -> usize {
-        self.groups.get(broker_group).map_or(usize::MAX, |contents| contents.fifo_topics)
+        let open = self.groups.get(broker_group).filter(|contents| !contents.rejects_sends);
+        open.map_or(usize::MAX, |contents| contents.fifo_topics)
     }
 
     /// Returns the unreachable broker groups within `scope`.

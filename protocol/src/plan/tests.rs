@@ -302,7 +302,8 @@ fn queues_are_never_removed() {
     assert_eq!(queues(None, Some(12), 0), Some((12, 12)));
     assert_eq!(queues(None, Some(12), 4), Some((12, 4)));
     assert_eq!(queues(None, Some(4), 4), Some((8, 4)));
-    assert_eq!(queues(None, Some(4), 0), None);
+    assert_eq!(queues(None, Some(4), 0), Some((8, 8)));
+    assert_eq!(queues(Some(16), Some(8), 0), Some((16, 16)));
 }
 
 #[test]

@@ -82,7 +82,7 @@ fn response_code(code: ErrorCode) -> i32 {
         | ErrorCode::MessagePropertiesTooLarge
         | ErrorCode::PayloadTooLarge
         | ErrorCode::IllegalDeliveryTime => response::MESSAGE_ILLEGAL,
-        ErrorCode::BadRequest | ErrorCode::IllegalTopic | ErrorCode::IllegalConsumerGroup => {
+        ErrorCode::BadRequest | ErrorCode::IllegalTopic | ErrorCode::IllegalInvisibleTime | ErrorCode::IllegalConsumerGroup => {
             response::INVALID_PARAMETER
         }
         _ => response::SYSTEM_ERROR,

@@ -23,6 +23,8 @@ const INIT_MIN: i32 = 0;
 const INFLATED_BYTES_MAX: usize = 6 << 20;
 /// Clients repeat an empty pop at once, so one that finds no leader takes at least this long.
 const NO_LEADER_DELAY: Duration = Duration::from_secs(1);
+/// By default, Java acks a failed message in its 17th attempt, which would keep it from becoming a dead letter.
+const REPORTED_ATTEMPTS_MAX: u32 = 16;
 /// The property with a message's receipt handle.
 pub(super) const HANDLE: &str = "POP_CK";
 
@@ -131,8 +133,12 @@ fn header(call: &Call, code: i32, popped: &Popped) -> Result<Frame> {
 async fn encode(call: &Call, topic: &str, popped: Popped) -> Result<Frame> {
     let response = header(call, response::SUCCESS, &popped)?;
     let (mut body, mut offsets, mut failure) = (Vec::new(), BTreeMap::<u32, Vec<u64>>::new(), None);
+    // A client without heartbeats is known by its address. RocketMQ's proxy is one, and needs the true count.
+    let is_member = call.cx.client.id.parse::<std::net::SocketAddr>().is_err();
+    let attempts_max = if is_member { REPORTED_ATTEMPTS_MAX } else { u32::MAX };
     for delivery in popped.deliveries {
         let (position, before) = ((delivery.queue_id, delivery.queue_offset), body.len());
+        let delivery = Delivery { attempt: delivery.attempt.min(attempts_max), ..delivery };
         let delivery = with_handle(delivery, &ack::encode_handle(call, &response, position)?)?;
         match record::encode_within(&delivery, topic, call, INFLATED_BYTES_MAX, &mut body).await {
             Err(error) => failure = Some(error),

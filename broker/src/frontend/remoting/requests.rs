@@ -205,7 +205,7 @@ requests! {
 
 /// Returns whether a request reads the queues of the topic that it names, and so needs a predefined one to be stored.
 pub(super) fn reads_queues(code: i32) -> bool {
-    matches!(spec(code).role, Role::Consumer)
+    (matches!(spec(code).role, Role::Consumer) && code != GET_CONSUMER_LIST_BY_GROUP)
         || matches!(
             code,
             POP_MESSAGE

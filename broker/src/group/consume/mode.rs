@@ -93,6 +93,12 @@ impl ConsumeService {
         })
     }
 
+    /// Returns whether this node has served a request for the subscription within the idle time.
+    pub(crate) fn is_in_use(&self, subscription: Subscription<'_>) -> bool {
+        let Ok(resolved) = self.resolve(subscription) else { return false };
+        self.modes.0.lock().get(&resolved.key()).is_some_and(|usage| is_active(usage, Instant::now()))
+    }
+
     /// Returns whether a consumer may still acknowledge a delivery. A postponed retry can wait for hours and does not count.
     fn is_processing(&self, resolved: &ResolvedSubscription) -> bool {
         let (SelectorKey { group, topic_id, incarnation }, now) = (resolved.key(), self.raft.lease_now());

@@ -4,12 +4,13 @@ use std::time::Instant;
 
 use mq_protocol::cluster::{QueueLockCommand, QueueRef, item_result::Code};
 use mq_protocol::command;
-use mq_store::Term;
+use mq_store::{QueueId, Term};
 
 use super::contacts::MemberId;
-use crate::group::{BrokerGroup, encode_command};
+use crate::group::{BrokerGroup, blocking, encode_command};
 use crate::model::BrokerError;
 use crate::state::SubscriptionGroup;
+use crate::state::keys::ProgressKey;
 
 /// Clients renew a lock every 20 s and rely on it for 30 s.
 const LEASE_MS: u64 = 60_000;
@@ -34,6 +35,28 @@ impl BrokerGroup {
         deadline: Instant,
     ) -> Result<Vec<bool>, BrokerError> {
         self.set_leases(group, request, LEASE_MS, term, deadline).await
+    }
+
+    /// Returns for each queue whether this very request still holds it. Proposes nothing, and so renews nothing.
+    pub(crate) async fn confirm_locks(
+        &self,
+        group: &SubscriptionGroup,
+        request: &LockRequest,
+        deadline: Instant,
+    ) -> Result<Vec<bool>, BrokerError> {
+        self.read_barrier(deadline).await?;
+        let key = |(topic, queue): &(String, u32)| {
+            let topic = self.topic("", topic)?;
+            Some(ProgressKey { group: group.key(), queue: QueueId::new(topic.id, topic.incarnation, *queue) })
+        };
+        let keys: Vec<_> = request.queues.iter().map(key).collect();
+        let (view, now) = (self.open()?.view.clone(), self.raft.lease_now());
+        let own = Some((request.member.client_id.clone(), request.sequence));
+        let is_held = move |key: Option<ProgressKey>| match key {
+            Some(key) => Ok(view.lock_holder(&key, now)? == own),
+            None => Ok(false),
+        };
+        blocking(move || keys.into_iter().map(is_held).collect()).await
     }
 
     /// Releases those of the queues that the client holds.

@@ -77,7 +77,7 @@ impl BrokerGroup {
             now,
             latest,
             check_after_ms: request.check_after_ms,
-            transaction_age_ms_max: settings.limits.transaction_age_ms_max,
+            last_first_check_ms: settings.limits.last_first_check_ms(),
             delay_levels: &settings.delay_levels,
         };
         let mut releases = Vec::with_capacity(request.messages.len());

@@ -69,8 +69,8 @@ pub(super) struct TimeLimits<'a> {
     pub latest: u64,
     /// The default delay before the first transaction check.
     pub check_after_ms: u64,
-    /// The age at which a transaction expires.
-    pub transaction_age_ms_max: u64,
+    /// The latest first check that leaves time for all others before the transaction expires.
+    pub last_first_check_ms: u64,
     pub delay_levels: &'a str,
 }
 
@@ -79,7 +79,7 @@ pub(super) fn release(message: &Message, limits: &TimeLimits<'_>) -> Result<Rele
     if property(message, name::TRAN_MSG).is_some() {
         // RocketMQ does not limit the request of a remoting producer, and early checks would use up its attempts.
         let max = CHECK_AFTER_MS_MAX.max(if message.remoting.is_some() {
-            limits.transaction_age_ms_max
+            limits.last_first_check_ms
         } else {
             0
         });
@@ -125,7 +125,7 @@ mod tests {
         now: 0,
         latest: u64::MAX,
         check_after_ms: 6_000,
-        transaction_age_ms_max: 9_000_000,
+        last_first_check_ms: 9_000_000,
         delay_levels: "1s 1h 1d",
     };
 

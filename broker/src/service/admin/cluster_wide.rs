@@ -178,9 +178,9 @@ impl AdminService {
 
     async fn contents(&self, group: &str, only: Option<&Resource>, deadline: Instant) -> Result<Contents> {
         // Only a new topic is planned among all others, and their messages do not matter for that.
-        let topics = self.list_topics_in(group, only, only.is_some(), deadline).await?.topics;
+        let listing = self.list_topics_in(group, only, only.is_some(), deadline).await?;
         let mut markers = Vec::new();
-        if topics.is_empty() && only.is_none() {
+        if listing.topics.is_empty() && only.is_none() {
             let (cx, name) = (survey_context(deadline), names::retired_marker(group));
             let list = ListSubscriptionGroupsRequest { group: group.to_owned(), name, ..Default::default() };
             markers = self
@@ -188,7 +188,7 @@ impl AdminService {
                 .await?
                 .groups;
         }
-        Ok(Contents::new(group, topics, markers))
+        Ok(Contents::listed(group, listing, markers))
     }
 
     pub(super) async fn list_topics_in(

@@ -103,7 +103,7 @@ impl AdminService {
                 still_exists(view, &topic).then_some(info)
             });
             let topics = topics.collect();
-            Ok(ListTopicsResponse { result: Some(ok(false)), topics, changing })
+            Ok(ListTopicsResponse { result: Some(ok(false)), topics, changing, read_only: group.require_writable().is_err() })
         });
         result.await
     }

@@ -6,11 +6,11 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mq_protocol::cluster::consumer_registration::Style;
 use mq_protocol::cluster::{ConsumerProblem, ConsumerSubscription};
 use mq_protocol::names::{RETRY_PREFIX, resource_key};
 
 use crate::group::OpenState;
+use crate::group::consume::Subscription;
 use crate::model::resource;
 use crate::service::BrokerService;
 use crate::state::{Member, StateView, SubscriptionGroup, Topic};
@@ -57,7 +57,7 @@ impl<'a> Diagnosis<'a> {
     pub(crate) fn has_dropped(&self, view: &StateView, group: &SubscriptionGroup, topic: &Topic) -> bool {
         let may_read = |member: &Arc<Member>| {
             // A pull consumer need not subscribe.
-            member.registration.subscriptions.is_empty() || member.subscription(&topic.name).is_some()
+            member.registration.subscriptions.is_empty() || member.registration.has_forbidden || member.subscription(&topic.name).is_some()
         };
         let subscription = |view: &StateView| {
             let group = view.group(&group.namespace, &group.name)?;
@@ -67,7 +67,20 @@ impl<'a> Diagnosis<'a> {
         !members.is_empty()
             && !members.iter().any(may_read)
             && self.views(view).find_map(subscription).is_some_and(|state| !state.ended)
+            && !self.is_reading(group, topic)
             && !self.grpc_groups().contains(&resource_key(&group.namespace, &group.name))
+    }
+
+    /// Returns whether a client reads the topic without announcing it, as a pull consumer or RocketMQ's proxy may.
+    fn is_reading(&self, group: &SubscriptionGroup, topic: &Topic) -> bool {
+        let names = Subscription {
+            namespace: &topic.namespace,
+            group_namespace: &group.namespace,
+            group: &group.name,
+            topic: &topic.name,
+        };
+        let mut open = self.service.cluster.groups.serving().filter_map(|group| group.open().ok());
+        open.any(|open| open.consumer.is_in_use(names))
     }
 
     /// Describes a topic for which [`Self::has_dropped`] holds.
@@ -93,12 +106,14 @@ impl<'a> Diagnosis<'a> {
                 }
             }
         }
+        // Members in POP mode can share a queue.
+        let pops = readers.keys().any(|topic| open.view.pops(group, topic));
         let all = [
             ("mixed_models", Vec::from_iter(mixed_models(&broadcasting, &clustering))),
             ("different_topics", different_topics(&clustering, &readers)),
             ("different_filters", [different_filters(&readers), grpc_filters(open, group)].concat()),
             ("duplicate_client_id", Vec::from_iter(self.duplicate_ids(group, &members))),
-            (IDLE_CONSUMERS, Vec::from_iter(self.idle_consumers(&clustering, &readers))),
+            (IDLE_CONSUMERS, Vec::from_iter(self.idle_consumers(&clustering, &readers).filter(|_| !pops))),
         ];
         let problems = all.into_iter().flat_map(|(kind, findings)| {
             let problem =
@@ -123,9 +138,8 @@ impl<'a> Diagnosis<'a> {
         Some((String::new(), description))
     }
 
-    /// Members in POP mode can share a queue.
     fn idle_consumers(&self, members: &[&Member], readers: &Readers<'_>) -> Option<Finding> {
-        if members.len() < 2 || members.iter().any(|member| member.registration.style() == Style::Pop) {
+        if members.len() < 2 {
             return None;
         }
         let queues = |topic: &&str| {

@@ -70,6 +70,8 @@ impl BrokerService {
         coverage: Coverage,
     ) -> Result<Receive> {
         let (PopRequest { group, topic, filter, .. }, deadline) = (request, self.commit_by(cx));
+        // A node of an earlier release would forward a pop with another deadline, and deny its ack.
+        broker.require_level(mq_protocol::feature_level::REMOTING_POP, "POP over remoting")?;
         validate::subscription(group, topic)?;
         check_attempt_id(&request.attempt_id)?;
         let mut receive = self.poll(cx, filter, request.batch, request.poll_ms)?.to_receive(request, None);

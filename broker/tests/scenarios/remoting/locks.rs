@@ -156,6 +156,23 @@ async fn a_client_whose_lock_is_late_is_told_to_try_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_late_grant_is_void_once_the_client_has_unlocked_through_another_node() {
+    let mut cluster = Cluster::new(3).await;
+    let (mut a, java) = (cluster.connect(0).await, Frame { language: "JAVA", ..lock_request("a", &[0]) });
+    stop(cluster.brokers.split_off(1)).await;
+    assert_ne!(a.call(java.clone()).await.expect("a response").code, response::SUCCESS);
+    cluster.start_stopped().await;
+    a.server_request(request::NOTIFY_CONSUMER_IDS_CHANGED).await.expect("a notice");
+    let mut other = cluster.connect(1).await;
+    assert_eq!(lock(&mut other, "a", &[0]).await, [0]);
+    ok(&mut other, unlock_request("a", &[0])).await;
+    assert_eq!(lock(&mut other, "b", &[0]).await, [0]);
+    let retry = a.call(java).await.expect("a response");
+    assert!(retry.code != response::SUCCESS || body(&retry) == json!({ "lockOKMQSet": [] }), "{retry:?}");
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn offsets_in_pulls_are_stored_before_a_queue_is_given_up() {
     let cluster = Cluster::new(1).await;
     let mut a = cluster.connect(0).await;

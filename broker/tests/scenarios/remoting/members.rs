@@ -229,6 +229,8 @@ async fn a_dropped_topic_has_no_lag_while_the_group_runs() {
     }
     make_leader(&cluster.configs, &cluster.brokers, 1).await;
     assert_eq!(figures().await, (20, true, 20), "one member still subscribes");
+    ok(&mut b, heartbeat("b", &[with(consumer_of(&["t"]), "hasForbidden", true)])).await;
+    assert_eq!(figures().await, (20, true, 20), "the guard has removed its subscription");
     ok(&mut b, heartbeat("b", &[consumer_of(&["t"])])).await;
     assert_eq!(figures().await, (0, false, 20));
     make_leader(&cluster.configs, &cluster.brokers, 0).await;

@@ -239,6 +239,27 @@ async fn forwarded_and_exhausted_messages_become_one_dead_letter_each() {
     cluster.stop().await;
 }
 
+/// Java would ack a failed message that reports 16 retries. In POP mode, it also never names its start time.
+#[tokio::test(flavor = "multi_thread")]
+async fn member_gets_every_message_and_leaves_the_last_attempt_to_the_broker() {
+    let cluster = Cluster::new(1).await;
+    let client = &mut cluster.connect(0).await;
+    ok(client, set_mode("new", "t", "POP", 0)).await;
+    produce(client, &["a"]).await;
+    let consumer = json!({
+        "groupName": "new", "consumeFromWhere": "CONSUME_FROM_TIMESTAMP", "subscriptionDataSet": [{ "topic": "t" }],
+    });
+    let heartbeat = json!({ "clientID": "java", "consumerDataSet": [consumer] });
+    ok(client, Frame::request(request::HEART_BEAT).with_json(&heartbeat)).await;
+    for retries in 0..=16 {
+        let popped = eventually(client, pop("new", "t").with("initMode", 1)).await;
+        assert_eq!(records(&popped)[0].reconsume_times, retries.min(15));
+        ok(client, change(&handles(&popped)[0], 0).with("consumerGroup", "new")).await;
+    }
+    assert_eq!(bodies(&eventually(client, pull("TOOLS_CONSUMER", "%DLQ%new", 0, 0, 0)).await), ["a"]);
+    support::stop(cluster.brokers).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn mode_is_replicated_and_deleted_with_its_group() {
     let mut cluster = Cluster::configured(3, |config| config.auto_create_groups = true).await;

@@ -269,7 +269,7 @@ impl Drain<'_> {
         let mut candidates = others.groups.iter().filter(|(other, contents)| {
             let wanted =
                 self.options.to.as_ref().map_or(contents.state != GroupState::ReadOnly, |to| to == *other);
-            wanted && !contents.topics.contains_key(name)
+            wanted && !contents.rejects_sends && !contents.topics.contains_key(name)
         });
         let text = || {
             format!(

@@ -132,7 +132,7 @@ impl Cluster {
             ..Inventory::default()
         };
         for (group, contents) in groups {
-            let listed = self.groups.admin.list_topics(group, true, name.clone()).await.ok()?;
+            let listed = self.groups.admin.list_topics(group, true, name.clone()).await.ok()?.topics;
             now.groups.insert(group.clone(), contents.narrowed(name, listed));
         }
         Some(now)

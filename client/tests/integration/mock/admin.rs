@@ -99,7 +99,7 @@ impl BrokerAdmin for Node {
         Ok(Response::new(cluster::ListTopicsResponse {
             result: Some(result(20_000, false)),
             topics,
-            changing: false,
+            ..cluster::ListTopicsResponse::default()
         }))
     }
 

@@ -96,6 +96,11 @@ impl Registry for Snapshot<'_> {
         self.value(routes::ORDER_TOPICS, topic)
     }
 
+    fn is_closed(&self, broker_group: &str) -> bool {
+        let topics = self.tables.table.group(broker_group).into_iter().flat_map(Group::topics);
+        mq_protocol::predefined::is_closed(topics.map(|topic| (topic.name.as_str(), topic.permission)))
+    }
+
     fn auto_create_queues(&self, broker_group: &str) -> Option<u32> {
         self.ports(self.tables.table.group(broker_group)?).get(&0)?.auto_create_queues
     }

@@ -74,6 +74,9 @@ pub(super) struct Consumer {
     message_model: Option<Constant>,
     consume_from_where: Option<Constant>,
     subscription_data_set: Option<Vec<Subscription>>,
+    /// The guard sets it when it removes a subscription.
+    #[serde(default)]
+    has_forbidden: bool,
 }
 
 impl Consumer {
@@ -99,7 +102,7 @@ impl Consumer {
             _ => Start::LastOffset,
         };
         let broadcasting = is_broadcasting(self.message_model.as_ref())?;
-        Ok(ConsumerRegistration { broadcasting, style: style as i32, start: start as i32, subscriptions })
+        Ok(ConsumerRegistration { broadcasting, style: style as i32, start: start as i32, subscriptions, has_forbidden: self.has_forbidden })
     }
 }
 

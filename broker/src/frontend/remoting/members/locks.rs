@@ -12,12 +12,15 @@ use mq_runtime::tasks::OnError;
 use serde_json::{Value, json};
 
 pub(crate) use self::attempts::Attempts;
+use self::attempts::Request;
 use super::bodies::{Locks, Queue, parse};
 use crate::frontend::remoting::{Call, Leader, Result};
 use crate::service::data::{LockRequest, MemberId};
 
 /// How long a lock may take for the clients that wait for 1 s.
 const PATIENCE: Duration = Duration::from_millis(850);
+/// The field with which a node asks the leader whether an earlier request still holds its locks.
+const CONFIRM: &str = "confirmOnly";
 
 /// Starts a lock request on the node that has the connection.
 pub(crate) fn start(call: Call, attempts: &Attempts, link: &Link) -> BoxFuture<'static, Result<Frame>> {
@@ -31,8 +34,13 @@ pub(crate) fn start(call: Call, attempts: &Attempts, link: &Link) -> BoxFuture<'
             );
         }
     };
-    let locking = Box::pin(async move { call.on_leader().await });
-    let (response, task) = attempts.start(body, patience, locking, ask_to_retry);
+    let confirm = {
+        let (call, request) = (call.clone(), call.request.clone().with(CONFIRM, true));
+        Box::pin(async move { call.with_request(request).on_leader().await })
+    };
+    let header_bytes = call.request.fields.iter().map(|(name, value)| name.len() + value.len()).sum();
+    let lock = Box::pin(async move { call.on_leader().await });
+    let (response, task) = attempts.start(Request { body, header_bytes, lock, confirm }, patience, ask_to_retry);
     if let Some(task) = task {
         service.tasks.spawn("lock queues", OnError::Log, task);
     }
@@ -56,7 +64,7 @@ fn decode(call: &Call) -> Result<(LockRequest, Vec<Queue>)> {
 
 pub(crate) async fn lock(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (request, sent) = decode(call)?;
-    let granted = call.service().lock_queues(leader, &request).await?;
+    let granted = call.service().lock_queues(leader, &request, call.request.flag(CONFIRM)).await?;
     let held: Vec<_> =
         sent.into_iter().zip(granted).filter_map(|(queue, granted)| granted.then_some(queue)).collect();
     Ok(Frame::ok().with_json(&json!({ "lockOKMQSet": held })))

@@ -129,7 +129,7 @@ fn measure(group: &BrokerGroup, row: &Row, deadline: Instant) -> Result<Consumer
                 let holder = open
                     .view
                     .lock_holder(&ProgressKey { group: consumer.key(), queue }, group.raft.lease_now())?;
-                lag.clients = holder.map_or_else(|| readers(clients, topic), |holder| vec![holder]);
+                lag.clients = holder.map_or_else(|| readers(clients, topic), |(holder, _)| vec![holder]);
             }
             queues.push(lag);
         }

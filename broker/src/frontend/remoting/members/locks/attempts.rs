@@ -3,7 +3,8 @@
 //! After a timeout, Java 4 closes the connection and leaves the queue alone until its next rebalance, 20 s later. So a slow
 //! request gets an error in time and continues. The client is then told to rebalance, and its retry gets the late grant.
 //!
-//! Invariant: a grant is replicated before a client sees it, and is not reused after the client has sent an unlock.
+//! Invariant: a grant is replicated before a client sees it. A late one is not used after an unlock on this connection,
+//! and only if the leader confirms it, since the client may have used another connection meanwhile.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
 use mq_remoting::{Frame, JSON_BODY_BYTES_MAX, Rejection, response};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -22,12 +23,27 @@ use crate::frontend::remoting::Result;
 
 /// How long after its request a late grant can be claimed. A lock lasts 60 s, and a client relies on it for 30 s.
 const CLAIM_WITHIN: Duration = Duration::from_secs(15);
+const BYTES_MAX: usize = 4 * JSON_BODY_BYTES_MAX;
+/// What a request takes beside its header and body.
+const OVERHEAD_BYTES: usize = 2 << 10;
+
+type Response = BoxFuture<'static, Result<Frame>>;
+
+/// A lock request. Its futures do nothing until they are polled.
+pub(super) struct Request {
+    pub body: Bytes,
+    pub header_bytes: usize,
+    pub lock: Response,
+    /// Asks the leader which of the locks this request still holds.
+    pub confirm: Response,
+}
 
 enum State {
     Running,
     /// The client has got an error.
     Late,
-    Granted(Frame),
+    /// With the request's confirmation.
+    Granted(Response),
     Ended,
 }
 
@@ -36,10 +52,20 @@ struct Attempt {
     started: Instant,
     state: Mutex<State>,
     ended: CancellationToken,
+    _budget: OwnedSemaphorePermit,
 }
 
-#[derive(Default)]
-pub(crate) struct Attempts(Mutex<Vec<Arc<Attempt>>>);
+pub(crate) struct Attempts {
+    list: Mutex<Vec<Arc<Attempt>>>,
+    /// One permit per byte, since a late request no longer counts towards the limits of its connection.
+    budget: Arc<Semaphore>,
+}
+
+impl Default for Attempts {
+    fn default() -> Self {
+        Self { list: Mutex::default(), budget: Arc::new(Semaphore::new(BYTES_MAX)) }
+    }
+}
 
 /// The outcome is unknown, which `SYSTEM_BUSY` would deny.
 fn pending() -> Result<Frame> {
@@ -51,41 +77,39 @@ impl Attempts {
     /// `locking` that has taken longer than `patience`.
     pub(super) fn start(
         &self,
-        body: Bytes,
+        Request { body, header_bytes, lock: locking, confirm }: Request,
         patience: Option<Duration>,
-        locking: BoxFuture<'static, Result<Frame>>,
         on_late: impl FnOnce() + Send + 'static,
-    ) -> (BoxFuture<'static, Result<Frame>>, Option<BoxFuture<'static, ()>>) {
-        let mut attempts = self.0.lock();
+    ) -> (Response, Option<BoxFuture<'static, ()>>) {
+        let mut attempts = self.list.lock();
         let (mut earlier, mut is_slow) = (None, false);
-        attempts.retain(|attempt| match &*attempt.state.lock() {
+        attempts.retain(|attempt| match &mut *attempt.state.lock() {
             State::Running => true,
             State::Late => {
                 is_slow = true;
                 if attempt.body == body {
-                    earlier.get_or_insert_with(pending);
+                    earlier.get_or_insert_with(|| ready(pending()).boxed());
                 }
                 true
             }
             State::Granted(_) if attempt.started.elapsed() >= CLAIM_WITHIN => false,
-            State::Granted(grant) if attempt.body == body => {
-                earlier = Some(Ok(grant.clone()));
+            State::Granted(confirm) if attempt.body == body => {
+                earlier = Some(std::mem::replace(confirm, ready(pending()).boxed()));
                 false
             }
             State::Granted(_) => true,
             State::Ended => false,
         });
-        if let Some(result) = earlier {
-            return (ready(result).boxed(), None);
+        if let Some(response) = earlier {
+            return (response, None);
         }
-        let bytes: usize = attempts.iter().map(|attempt| size_of::<Attempt>() + attempt.body.len()).sum();
-        if bytes > JSON_BODY_BYTES_MAX {
-            let text =
-                format!("pending lock requests take {bytes} bytes, the limit is {JSON_BODY_BYTES_MAX}");
+        let bytes = u32::try_from(OVERHEAD_BYTES + header_bytes + body.len()).unwrap_or(u32::MAX);
+        let Ok(budget) = Arc::clone(&self.budget).try_acquire_many_owned(bytes) else {
+            let text = format!("the pending lock requests of this connection exceed {BYTES_MAX} bytes");
             return (ready(Err(Rejection::new(response::SYSTEM_BUSY, text).into())).boxed(), None);
-        }
+        };
         let (state, ended) = (Mutex::new(State::Running), CancellationToken::new());
-        let attempt = Arc::new(Attempt { body, started: Instant::now(), state, ended });
+        let attempt = Arc::new(Attempt { body, started: Instant::now(), state, ended, _budget: budget });
         attempts.push(Arc::clone(&attempt));
         // A rebalance locks one queue after another. Without the wait, they share a commit.
         let patience = patience.map_or(Duration::MAX, |wait| if is_slow { Duration::ZERO } else { wait });
@@ -99,8 +123,8 @@ impl Attempts {
             }
             *attempt.state.lock() = State::Late;
             let _ = respond.send(pending());
-            let grant = locking.await.ok().filter(super::is_grant);
-            *attempt.state.lock() = grant.map_or(State::Ended, State::Granted);
+            let is_granted = locking.await.is_ok_and(|response| super::is_grant(&response));
+            *attempt.state.lock() = if is_granted { State::Granted(confirm) } else { State::Ended };
             on_late();
         };
         (response.map(|result| result.unwrap_or_else(|_| pending())).boxed(), Some(task.boxed()))
@@ -108,7 +132,7 @@ impl Attempts {
 
     /// Discards the late grants when an unlock arrives. The result completes when the earlier lock requests have ended.
     pub(crate) fn before_unlock(&self) -> BoxFuture<'static, ()> {
-        let earlier = std::mem::take(&mut *self.0.lock());
+        let earlier = std::mem::take(&mut *self.list.lock());
         Box::pin(async move {
             for attempt in earlier {
                 attempt.ended.cancelled().await;
@@ -147,8 +171,9 @@ mod tests {
             };
             let notices = Arc::clone(&self.notices);
             let on_late = move || notices.add_permits(1);
-            let (response, task) =
-                self.attempts.start(queue.into(), Some(PATIENCE), locking.boxed(), on_late);
+            let (lock, confirm) = (locking.boxed(), ready(Ok(Frame::ok())).boxed());
+            let request = Request { body: queue.into(), header_bytes: 0, lock, confirm };
+            let (response, task) = self.attempts.start(request, Some(PATIENCE), on_late);
             if let Some(task) = task {
                 mq_runtime::tasks::spawn("lock queues", task);
             }
