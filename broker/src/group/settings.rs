@@ -106,8 +106,9 @@ impl BrokerGroup {
     /// Like [`Self::require_writable`], but lets a remoting producer follow a route from before the change. One that goes
     /// on sending ignores the permission, as with an order configuration.
     pub(crate) fn require_recently_writable(&self) -> Result<(), Error> {
-        self.require_writable()
-            .or_else(|error| if self.settings.closed_at.lock().elapsed() < ROUTE_GRACE { Ok(()) } else { Err(error) })
+        self.require_writable().or_else(|error| {
+            if self.settings.closed_at.lock().elapsed() < ROUTE_GRACE { Ok(()) } else { Err(error) }
+        })
     }
 
     fn require_permission(&self, bit: u32, access: &str) -> Result<(), Error> {

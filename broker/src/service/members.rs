@@ -74,7 +74,8 @@ impl BrokerService {
     ) -> Result<()> {
         let view = &broker.open()?.view;
         // In POP mode, the client never names its time.
-        let pops = |topic: &Topic| view.group("", &group.name).is_some_and(|group| view.pops(&group, &topic.name));
+        let pops =
+            |topic: &Topic| view.group("", &group.name).is_some_and(|group| view.pops(&group, &topic.name));
         let coverage = |topic: &Topic| match registration.start() {
             Start::FirstOffset => Coverage::Oldest,
             Start::Timestamp if !pops(topic) => Coverage::ByTime,

@@ -200,7 +200,9 @@ impl BrokerService {
             {
                 let created =
                     topics_changed.wait_for(|_| broker.topic(&topic.namespace, &topic.name).is_some());
-                let until = pull.poll_until.min(Instant::now() + Duration::from_millis(broker.settings().limits.poll_ms_max));
+                let until = pull
+                    .poll_until
+                    .min(Instant::now() + Duration::from_millis(broker.settings().limits.poll_ms_max));
                 let _ = self
                     .tasks
                     .token()

@@ -26,8 +26,8 @@ use crate::group::BrokerGroup;
 use crate::group::produce::Produce;
 use crate::model::{
     BrokerError, Error, ErrorCode, Forwarding, InvalidRequest, Message, MessageType, RecallRequest,
-    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, is_derived, property,
-    resource,
+    RequestContext, Resource, Result, Route, RouteRequest, SendRequest, SendResult, content_type, is_derived,
+    property, resource,
 };
 use crate::state::WRITE;
 use crate::state::epochs::Epochs;

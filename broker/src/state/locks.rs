@@ -53,7 +53,11 @@ fn row_key(key: &ProgressKey) -> Vec<u8> {
 }
 
 /// Returns the client that holds a lock at lease time `now`, and the number of its latest grant. Blocks on disk I/O.
-pub(super) fn holder(state: &dyn State, key: &ProgressKey, now: u64) -> Result<Option<(String, u32)>, StoreError> {
+pub(super) fn holder(
+    state: &dyn State,
+    key: &ProgressKey,
+    now: u64,
+) -> Result<Option<(String, u32)>, StoreError> {
     let lock = state.get(META, &row_key(key))?.and_then(|value| Lock::decode(&value));
     Ok(lock.filter(|lock| now < lock.expires).map(|lock| (lock.client_id, lock.sequence)))
 }

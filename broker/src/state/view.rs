@@ -150,7 +150,11 @@ impl StateView {
     }
 
     /// Returns the client that has locked a queue at lease time `now`, and the number of its request. Blocks on disk I/O.
-    pub(crate) fn lock_holder(&self, key: &ProgressKey, now: u64) -> Result<Option<(String, u32)>, StoreError> {
+    pub(crate) fn lock_holder(
+        &self,
+        key: &ProgressKey,
+        now: u64,
+    ) -> Result<Option<(String, u32)>, StoreError> {
         self.shared().timers.with_state(|state| locks::holder(state, key, now))
     }
 

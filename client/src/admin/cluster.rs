@@ -79,9 +79,7 @@ impl Admin {
                 let is_marked = found.iter().any(|info| info.name == marker);
                 (if is_marked { topics(false).await? } else { Default::default() }, found)
             }
-            Listing::Settings => {
-                tokio::try_join!(topics(false), self.subscription_groups(group))?
-            }
+            Listing::Settings => tokio::try_join!(topics(false), self.subscription_groups(group))?,
         };
         Ok(Contents::listed(group, topics, consumer_groups))
     }

@@ -44,10 +44,7 @@ fn what_applications_observe_carries_over() {
     assert_eq!(draft.tasks, [""; 0]);
     assert_eq!((&*delay_levels, permission, default_topic_queues), ("1s 1h 90d", 4, 16));
     assert_eq!(limits.delay_ms_max, 90 * 86_400_000);
-    assert_eq!(
-        (limits.pull_batch_max, limits.receive_batch_max, limits.pull_bytes_max),
-        (1_024, 1_024, 1 << 20)
-    );
+    assert_eq!((limits.pull_batch(), limits.pull_bytes_max), (1_024, 1 << 20));
 }
 
 #[test]

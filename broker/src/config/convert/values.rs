@@ -59,7 +59,7 @@ pub(super) fn convert(draft: &mut Draft, offset: Option<Offset>) {
         let comment = "On a full disk, RocketMQ by default deletes unconsumed messages (\"delete\"). This rejects sends.";
         draft.set("retention.when_full", "refuse", comment);
     }
-    make_room(draft);
+    raise_delay_limit(draft);
     for (mut source, default, key, kind) in SETTINGS {
         // The spelling of early 4.x releases.
         if source == "mappedFileSizeCommitLog" && draft.peek(source).is_none() {
@@ -88,12 +88,10 @@ pub(super) fn convert(draft: &mut Draft, offset: Option<Offset>) {
     access_control(draft);
 }
 
-/// Raises the limits that would otherwise hold back a setting of the file. RocketMQ has no such dependencies.
-fn make_room(draft: &mut Draft) {
-    let defaults = Limits::default();
-    let number = |draft: &Draft, key: &str| draft.peek(key).and_then(|text| text.parse::<u64>().ok());
-    let limit_ms =
-        number(draft, "timerMaxDelaySec").map_or(defaults.delay_ms_max, |s| s.saturating_mul(1_000));
+/// Raises the delay limit if it is below the longest delay level. RocketMQ has no such dependency.
+fn raise_delay_limit(draft: &mut Draft) {
+    let seconds = draft.peek("timerMaxDelaySec").and_then(|text| text.parse::<u64>().ok());
+    let limit_ms = seconds.map_or(Limits::default().delay_ms_max, |seconds| seconds.saturating_mul(1_000));
     let table = draft.peek("messageDelayLevel").unwrap_or(delay_levels::DEFAULT);
     if let Some(longest_ms) = delay_levels::longest_ms(table).ok().filter(|ms| *ms > limit_ms) {
         draft.take("timerMaxDelaySec");
@@ -104,11 +102,6 @@ fn make_room(draft: &mut Draft) {
             value,
             "The longest delay level. Unlike timerMaxDelaySec, this limit also applies to levels.",
         );
-    }
-    let count = number(draft, "maxTransferCountOnMessageInMemory").unwrap_or(0);
-    if count > defaults.receive_batch_max.into() {
-        let count = count.min(Limits::RECEIVE_BATCH_LIMIT.into()).cast_signed();
-        draft.set("limits.receive_batch_max", count, "At least limits.pull_batch_max");
     }
 }
 

@@ -82,9 +82,10 @@ fn response_code(code: ErrorCode) -> i32 {
         | ErrorCode::MessagePropertiesTooLarge
         | ErrorCode::PayloadTooLarge
         | ErrorCode::IllegalDeliveryTime => response::MESSAGE_ILLEGAL,
-        ErrorCode::BadRequest | ErrorCode::IllegalTopic | ErrorCode::IllegalInvisibleTime | ErrorCode::IllegalConsumerGroup => {
-            response::INVALID_PARAMETER
-        }
+        ErrorCode::BadRequest
+        | ErrorCode::IllegalTopic
+        | ErrorCode::IllegalInvisibleTime
+        | ErrorCode::IllegalConsumerGroup => response::INVALID_PARAMETER,
         _ => response::SYSTEM_ERROR,
     }
 }

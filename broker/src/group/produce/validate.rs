@@ -78,11 +78,8 @@ pub(super) struct TimeLimits<'a> {
 pub(super) fn release(message: &Message, limits: &TimeLimits<'_>) -> Result<Release, Error> {
     if property(message, name::TRAN_MSG).is_some() {
         // RocketMQ does not limit the request of a remoting producer, and early checks would use up its attempts.
-        let max = CHECK_AFTER_MS_MAX.max(if message.remoting.is_some() {
-            limits.last_first_check_ms
-        } else {
-            0
-        });
+        let max =
+            CHECK_AFTER_MS_MAX.max(if message.remoting.is_some() { limits.last_first_check_ms } else { 0 });
         let check_after_ms = message.check_after_ms.map_or(limits.check_after_ms, |ms| ms.min(max));
         return Ok(Release::Commit { check_after_ms });
     }

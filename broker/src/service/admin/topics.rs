@@ -103,7 +103,12 @@ impl AdminService {
                 still_exists(view, &topic).then_some(info)
             });
             let topics = topics.collect();
-            Ok(ListTopicsResponse { result: Some(ok(false)), topics, changing, read_only: group.require_writable().is_err() })
+            Ok(ListTopicsResponse {
+                result: Some(ok(false)),
+                topics,
+                changing,
+                read_only: group.require_writable().is_err(),
+            })
         });
         result.await
     }

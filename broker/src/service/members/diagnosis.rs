@@ -57,7 +57,9 @@ impl<'a> Diagnosis<'a> {
     pub(crate) fn has_dropped(&self, view: &StateView, group: &SubscriptionGroup, topic: &Topic) -> bool {
         let may_read = |member: &Arc<Member>| {
             // A pull consumer need not subscribe.
-            member.registration.subscriptions.is_empty() || member.registration.has_forbidden || member.subscription(&topic.name).is_some()
+            member.registration.subscriptions.is_empty()
+                || member.registration.has_forbidden
+                || member.subscription(&topic.name).is_some()
         };
         let subscription = |view: &StateView| {
             let group = view.group(&group.namespace, &group.name)?;

@@ -102,7 +102,13 @@ impl Consumer {
             _ => Start::LastOffset,
         };
         let broadcasting = is_broadcasting(self.message_model.as_ref())?;
-        Ok(ConsumerRegistration { broadcasting, style: style as i32, start: start as i32, subscriptions, has_forbidden: self.has_forbidden })
+        Ok(ConsumerRegistration {
+            broadcasting,
+            style: style as i32,
+            start: start as i32,
+            subscriptions,
+            has_forbidden: self.has_forbidden,
+        })
     }
 }
 

@@ -40,7 +40,8 @@ pub(crate) fn start(call: Call, attempts: &Attempts, link: &Link) -> BoxFuture<'
     };
     let header_bytes = call.request.fields.iter().map(|(name, value)| name.len() + value.len()).sum();
     let lock = Box::pin(async move { call.on_leader().await });
-    let (response, task) = attempts.start(Request { body, header_bytes, lock, confirm }, patience, ask_to_retry);
+    let (response, task) =
+        attempts.start(Request { body, header_bytes, lock, confirm }, patience, ask_to_retry);
     if let Some(task) = task {
         service.tasks.spawn("lock queues", OnError::Log, task);
     }
