@@ -54,7 +54,7 @@ finish() {
 
 start_raftmq() {
   "$CLUSTER" up --dir "$work/cluster" --bin "$bin" --groups 2 --port-base auto --timers "$(stable_timers)" --rocketmq-defaults \
-    >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
+    --set balance_leaders=false >"$work/up.log" || { cat "$work/up.log" >&2; exit 1; }
   RAFTMQ_NAMESRV=$("$CLUSTER" endpoints --dir "$work/cluster" | sed -n 's/^NAMES=//p' | tr , ';')
   "$bin/mqadmin" --namesrv "${RAFTMQ_NAMESRV//;/,}" topic create --topic RMQ_SYS_TRACE_TOPIC --queues 1 >>"$work/up.log"
 }

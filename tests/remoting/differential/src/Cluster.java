@@ -57,7 +57,9 @@ final class Cluster {
                 "earliestMessageTimeStamp", "sendThreadPoolQueueSize", "pageCacheLockTimeMills", "brokerActive", "timerReadBehind", "dispatchBehindBytes")));
         });
         shared.add("configuration", s -> {
-            Properties broker = s.api.getBrokerConfig(s.address, T);
+            // Only the master reports id 0, and an election can have moved it since the start.
+            Callable<String> master = () -> s.api.getBrokerClusterInfo(T).getBrokerAddrTable().get(s.broker).getBrokerAddrs().getOrDefault(0L, s.address);
+            Properties broker = Scenario.await(() -> s.api.getBrokerConfig(master.call(), T), config -> "0".equals(config.getProperty("brokerId")));
             s.read("brokerConfig", () -> List.of("brokerClusterName", "brokerName", "brokerId", "brokerPermission", "maxMessageSize", "messageDelayLevel",
                 "autoCreateTopicEnable", "autoCreateSubscriptionGroup", "defaultTopicQueueNums", "enablePropertyFilter", "traceTopicEnable", "msgTraceTopicName")
                 .stream().collect(Collectors.toMap(key -> key, key -> broker.getProperty(key, "absent"))));

@@ -197,6 +197,7 @@ final class Popping {
         });
         catalog.add("pop in order", s -> {
             s.prepare(1, 2);
+            s.createGroup("ordered", s.group, config -> config.setConsumeMessageOrderly(true));
             Consumer<PopMessageRequestHeader> ordered = header -> {
                 header.setOrder(true);
                 header.setMaxMsgNums(1);
@@ -206,6 +207,8 @@ final class Popping {
             ack(s, "first", receipt, header -> { });
             s.readOffset("after an ordered ack", 0);
             pop(s, "second", false, ordered);
+            s.createGroup("unordered", s.name("@unordered"), config -> { });
+            pop(s, "by an unordered group", false, ordered.andThen(header -> header.setConsumerGroup(s.name("@unordered"))));
         });
         catalog.each("request mode and shared queues", List.of("PULL 0", "POP -1", "POP 0", "POP 1"), (s, setting) -> {
             s.prepare(2, 0);
