@@ -50,7 +50,9 @@ pub(super) async fn end(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 /// Encodes a check, or returns `None` if the half message cannot be read.
 pub(super) async fn check(call: &Call, check: &CheckTransactionRequest) -> Option<Frame> {
     // The attempt counts checks, and the producer would take it for the number of retries.
-    let half = &Delivery { attempt: 1, ..check.half_message.clone() };
+    let mut overlay = properties::PropertiesBuilder::new();
+    overlay.push("TRANSACTION_CHECK_TIMES", &check.half_message.attempt.to_string()).ok()?;
+    let half = &Delivery { attempt: 1, overlay: overlay.finish().into(), ..check.half_message.clone() };
     let id = TransactionId::decode(&check.transaction_id).ok()?;
     let message_id = properties::find(Record::parse(&half.record).ok()?.properties, name::UNIQ_KEY)?;
     let mut body = Vec::new();

@@ -8,6 +8,7 @@ use mq_protocol::{command, feature_level};
 
 use crate::group::encode_command;
 use crate::model::{BrokerError, PushCommand, PushRequest, Recipient, Resource, Result, resource};
+use crate::service::routing::lookup;
 use crate::service::{BrokerService, Leader, validate};
 use crate::state::READ;
 use crate::state::request_modes::RequestMode;
@@ -43,7 +44,7 @@ impl BrokerService {
     /// Stores how a group's members read a topic, creating the group if necessary, and tells them to rebalance.
     pub(crate) async fn set_request_mode(
         &self,
-        Leader { group: broker, term, deadline }: Leader<'_>,
+        leader @ Leader { group: broker, term, deadline }: Leader<'_>,
         (group, topic): (&Resource, &Resource),
         mode: RequestMode,
     ) -> Result<()> {
@@ -58,6 +59,11 @@ impl BrokerService {
             RequestMode::Pull => None,
             RequestMode::Pop { shared_members } => {
                 broker.require_level(needed, "POP mode")?;
+                self.create_if_predefined(leader, &topic.name).await?;
+                // The tools send it to every broker group, also to those without the topic.
+                if self.known_routes(topic).is_empty() {
+                    broker.require_topic(lookup(topic, false, term, deadline)).await?;
+                }
                 Some(shared_members)
             }
         };

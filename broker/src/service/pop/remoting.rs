@@ -41,7 +41,11 @@ impl BrokerService {
             return Ok(Popped { remaining: consumer.undelivered(&receive), ..Popped::default() });
         }
         let popped = self.tasks.token().run_until_cancelled(consumer.receive_remoting(&receive)).await;
-        let popped = popped.ok_or(BrokerError::Unknown { reason: "the node stopped" })??;
+        let mut popped = popped.ok_or(BrokerError::Unknown { reason: "the node stopped" })??;
+        if in_order && popped.deliveries.is_empty() {
+            // Whatever remains is blocked.
+            popped.remaining = 0;
+        }
         if let Some(topic) = broker.topic("", &topic.name) {
             self.metrics.delivered(&broker.name, &topic, &group.name, &popped.deliveries);
         }

@@ -265,9 +265,10 @@ async fn mode_is_replicated_and_deleted_with_its_group() {
     let mut cluster = Cluster::configured(3, |config| config.auto_create_groups = true).await;
     let mut members = Vec::new();
     let client = &mut cluster.connect(1).await;
-    ok(client, set_mode("new", "later", "POP", 0)).await;
+    assert_eq!(code(client, set_mode("new", "later", "POP", 0)).await, response::TOPIC_NOT_EXIST);
     assert_eq!(code(client, set_mode("g", "%RETRY%g", "POP", 0)).await, response::NO_PERMISSION);
     put_topic(&cluster.configs[0], "later", MessageType::Normal).await;
+    ok(client, set_mode("new", "later", "POP", 0)).await;
     for id in ["a", "b", "c", "d"] {
         members.push(cluster.connect(2).await);
         join(members.last_mut().expect("just added"), id, "new", "later").await;

@@ -44,7 +44,8 @@ async fn checks_prefer_a_connection_with_heartbeats() {
         ok(sender, send("t", 0, "a", &properties).with("f", 4)).await;
     }
     for _ in 0..8 {
-        checker.server_request(request::CHECK_TRANSACTION_STATE).await.expect("a check");
+        let check = checker.server_request(request::CHECK_TRANSACTION_STATE).await.expect("a check");
+        assert_eq!(property(&records(&check)[0], "TRANSACTION_CHECK_TIMES"), Some("1"));
     }
     sender.timeout = std::time::Duration::from_millis(100);
     assert!(sender.server_request(request::CHECK_TRANSACTION_STATE).await.is_err());
