@@ -256,7 +256,13 @@ impl Worker {
             }
         };
         let process = self.begin(op(&[], false), node);
+        // Only a gRPC receive gives a handle with which a message can be forwarded.
+        let may_forward = matches!(self.shared.plan.variant, Variant::DeadLetters { .. })
+            && self.client.random.random_bool(0.5);
         let result = match self.session(node).await {
+            Ok(session) if may_forward => {
+                session.receive_attempt(&name, broker_group, 16, invisible, attempt_id).await
+            }
             Ok(session) => session.receive_or_pop(&name, broker_group, 16, invisible, attempt_id).await,
             Err(error) => Err(error),
         };

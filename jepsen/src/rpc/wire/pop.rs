@@ -95,7 +95,7 @@ impl PopConsumer {
         self.links[index].lock().await.call(request, accepted).await
     }
 
-    /// Returns `None` if the leader runs a release without POP over remoting.
+    /// Returns `None` if the leader's release or feature level has no POP over remoting.
     pub(crate) async fn pop(
         &self,
         (group, broker_group): (&str, &str),
@@ -107,7 +107,10 @@ impl PopConsumer {
         let (request, began) = (request.with("attemptId", attempt_id.unwrap_or_default()), Instant::now());
         let accepted =
             [response::POLLING_TIMEOUT, response::POLLING_FULL, response::REQUEST_CODE_NOT_SUPPORTED];
-        let response = self.call(broker_group, request, &accepted).await?;
+        let response = match self.call(broker_group, request, &accepted).await {
+            Err(error) if error.to_string().contains("needs feature level") => return Ok(None),
+            response => response?,
+        };
         match response.code {
             response::REQUEST_CODE_NOT_SUPPORTED => return Ok(None),
             response::POLLING_FULL => return Err(RequestError::Fail(cause(response))),
