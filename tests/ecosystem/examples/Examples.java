@@ -32,7 +32,8 @@ final class Examples {
         admin.createTopic(Launcher.TOPIC);
         Cases.Case quickStart = new Cases.Case("quick_start", Examples::quickStart), pop = new Cases.Case("pop", Examples::pop);
         Cases.Case splitBatch = new Cases.Case("split_batch", Examples::splitBatch);
-        Cases.Case benchmark = new Cases.Case("benchmark_producer", Examples::benchmarkProducer);
+        // Counting the topic's messages first would create it, which is left to the benchmark's sends.
+        Cases.Case benchmark = new Cases.Case("benchmark_producer", () -> benchmarkProducer(0));
         if (args[0].equals("quick")) {
             cases.lane(quickStart, pop, benchmark, splitBatch);
         } else {
@@ -335,13 +336,12 @@ final class Examples {
         admin.awaitCount("broker-a", before + 6);
     }
 
-    private static void benchmarkProducer() throws Exception {
-        long before = admin.count(BENCHMARK_TOPIC);
-        try (Program producer = example("benchmark.Producer", "-w", "4", "-q", "20")) {
+    private static void benchmarkProducer(long before) throws Exception {
+        try (Program producer = example("benchmark.Producer", "-q", "128")) {
             MatchResult report = producer.await(1, "\\[Complete] Send Total: (\\d+).*Send Failed: (\\d+).*Response Failed: (\\d+)").get(0);
-            Check.equal("sends, failed sends and failed responses", List.of("20", "0", "0"), List.of(report.group(1), report.group(2), report.group(3)));
+            Check.equal("sends, failed sends and failed responses", List.of("128", "0", "0"), List.of(report.group(1), report.group(2), report.group(3)));
         }
-        admin.awaitCount(BENCHMARK_TOPIC, before + 20);
+        admin.awaitCount(BENCHMARK_TOPIC, before + 128);
     }
 
     /** The consumer prints only rates, so its offsets tell what it has consumed. */
@@ -349,7 +349,7 @@ final class Examples {
         Check.that(!admin.queues(BENCHMARK_TOPIC).isEmpty(), BENCHMARK_TOPIC + " has no route");
         try (Program consumer = example("benchmark.Consumer", "-ri", "1000")) {
             consumer.await("its queues", () -> admin.consumes("benchmark_consumer", BENCHMARK_TOPIC));
-            benchmarkProducer();
+            benchmarkProducer(admin.count(BENCHMARK_TOPIC));
             long count = admin.count(BENCHMARK_TOPIC);
             consumer.await("offsets at the end", () -> admin.committed("benchmark_consumer", BENCHMARK_TOPIC) == count);
             consumer.await(1, "MAX\\(B2C\\) RT\\(ms\\): \\d+ .*Consume Fail: 0$");
@@ -373,7 +373,8 @@ final class Examples {
         try (Program producer = example("benchmark.TransactionProducer", "-w", "1", "-i", "100", "-su", "1", "-ri", "1000")) {
             producer.await(1, "Send Failed: [1-9]|\\| Check: [1-9]");
             Check.equal("failed sends and unexpected checks", List.of(), producer.find("((Send Failed|UnexpectedCheck): [1-9]\\d*)"));
-            producer.await("committed messages", () -> admin.count(BENCHMARK_TOPIC) >= before + 10);
+            // The last batch of the previous case can still add 16 messages.
+            producer.await("committed messages", () -> admin.count(BENCHMARK_TOPIC) >= before + 16 + 10);
         }
     }
 }
