@@ -65,6 +65,15 @@ pub fn environment_warnings() -> Vec<String> {
         .collect()
 }
 
+/// Logs the remedy if the data directory has the other cluster name.
+pub fn explain_failure(error: &NotStarted) {
+    if error.to_string().contains("cluster is ") {
+        tracing::warn!(
+            "--rocketmq-defaults changes the cluster name; start as when the data was written, or choose another --data"
+        );
+    }
+}
+
 impl Dev {
     /// With `--memory`, creates a temporary data directory, which is deleted when the result is dropped.
     pub fn create_temporary_directory(&mut self) -> Result<Option<tempfile::TempDir>, NotStarted> {

@@ -154,7 +154,7 @@ fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {
     config.logging.level = telemetry::LogLevel::Warn;
     let warnings = [dev::environment_warnings(), config.warnings(""), config.security_warnings()].concat();
     telemetry::start(config.logging, mq_raft::log_filter, &warnings)?;
-    block_on(serve(&config, Some(&dev)))
+    block_on(serve(&config, Some(&dev))).inspect_err(dev::explain_failure)
 }
 
 fn block_on(server: impl Future<Output = Result<Exit, NotStarted>>) -> Result<Exit, NotStarted> {

@@ -196,6 +196,7 @@ fn dev_broker_answers_route_queries_on_the_port_that_it_prints() {
         assert_eq!(send_once(&api), 0);
         assert_eq!(leaders(&names, "orders"), Some(vec![api]));
         command(bin_dir().join("mqadmin"), &format!("-n {names} topicList")).exits(0, "orders");
+        command(bin_dir().join("mqadmin"), &format!("-n {names} listUser")).exits(2, "without name servers");
     }
 }
 

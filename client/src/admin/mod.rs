@@ -139,7 +139,9 @@ impl Admin {
     fn name_servers(&self) -> Result<Arc<Vec<String>>, AdminError> {
         let servers = self.core.name_servers();
         if servers.is_empty() {
-            return Err(AdminError::Invalid("this operation requires a name server address".to_owned()));
+            return Err(AdminError::Invalid(
+                "this operation requires a name server address; `mqbroker dev` has no name server".to_owned(),
+            ));
         }
         Ok(servers)
     }

@@ -44,6 +44,7 @@ pub(super) fn convert(draft: &mut Draft) {
     };
     let comment = "bindAddress and listenPort. Change the ports if RocketMQ keeps running on this host.";
     draft.set("api_listen", format!("{}:{}", own.bind, own.api_port), comment);
+    draft.set("remoting.vip_channel", true, "RocketMQ always listens on listenPort - 2 as well.");
     let comment = "bindAddress. gRPC clients connect here, instead of to a proxy.";
     draft.set("client_listen", format!("{}:{CLIENT_PORT}", own.bind), comment);
     draft.add("[[broker.group]]".to_owned(), &format!("name = {}", Value::from(&*own.group)), "brokerName");

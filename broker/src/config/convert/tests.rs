@@ -70,6 +70,7 @@ fn file_of_an_early_release_without_an_address_works_as_it_is() {
     assert_eq!(draft.tasks, [""; 0]);
     assert!(!draft.to_toml().contains("unknown key"), "{:?}", draft.warnings);
     assert_eq!(config.log.segment_size, 512 << 20);
+    assert!(config.remoting.vip_channel, "its clients use the VIP port");
     let address: std::net::SocketAddr = config.broker.group[0].members[0].api.parse().expect("an address");
     assert!(!address.ip().is_unspecified());
 }

@@ -91,8 +91,13 @@ impl AdminService {
         let results = join_all(groups.iter().map(|group| self.store_settings(cx, group, &stored))).await;
         let mut changed = level.is_some_and(|level| level != telemetry::changed_level());
         for (group, result) in groups.iter().zip(results) {
-            changed |=
-                result.map_err(|error| Error { message: format!("{group}: {}", error.message), ..error })?;
+            // A leader that got the request from this node has named the group already.
+            let prefix = format!("{group}: ");
+            let named = |error: Error| Error {
+                message: prefix.clone() + error.message.trim_start_matches(&prefix),
+                ..error
+            };
+            changed |= result.map_err(named)?;
         }
         let effective = |Setting { key, value }| {
             let value = value.or_else(|| Some(config.value(&key)));

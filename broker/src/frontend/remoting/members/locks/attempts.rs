@@ -23,6 +23,8 @@ use crate::frontend::remoting::Result;
 
 /// How long after its request a late grant can be claimed. A lock lasts 60 s, and a client relies on it for 30 s.
 const CLAIM_WITHIN: Duration = Duration::from_secs(15);
+/// How long after its first slow lock request a rebalance has sent the others.
+const REBALANCE: Duration = Duration::from_millis(1_500);
 const BYTES_MAX: usize = 4 * JSON_BODY_BYTES_MAX;
 /// What a request takes beside its header and body.
 const OVERHEAD_BYTES: usize = 2 << 10;
@@ -83,6 +85,8 @@ impl Attempts {
     ) -> (Response, Option<BoxFuture<'static, ()>>) {
         let mut attempts = self.list.lock();
         let (mut earlier, mut is_slow) = (None, false);
+        let late = attempts.iter().filter(|attempt| matches!(*attempt.state.lock(), State::Late));
+        let first_late = late.map(|attempt| attempt.started).min();
         attempts.retain(|attempt| match &mut *attempt.state.lock() {
             State::Running => true,
             State::Late => {
@@ -93,6 +97,14 @@ impl Attempts {
                 true
             }
             State::Granted(_) if attempt.started.elapsed() >= CLAIM_WITHIN => false,
+            // The locks of one rebalance are handed over together. After taking some, Java would wait for its heartbeats.
+            State::Granted(_)
+                if attempt.body == body
+                    && first_late.is_some_and(|late| late < attempt.started + REBALANCE) =>
+            {
+                earlier = Some(ready(pending()).boxed());
+                true
+            }
             State::Granted(confirm) if attempt.body == body => {
                 earlier = Some(std::mem::replace(confirm, ready(pending()).boxed()));
                 false
@@ -192,7 +204,9 @@ mod tests {
             assert!(!client.lock(queue, COMMIT).await, "{queue} is not replicated");
         }
         assert!(started.elapsed() < Duration::from_secs(1));
-        client.notified(4).await;
+        client.notified(1).await;
+        assert!(!client.lock("0", COMMIT).await, "the other locks of the rebalance are pending");
+        client.notified(3).await;
         for queue in ["0", "1", "2", "3"] {
             assert!(client.lock(queue, COMMIT).await);
         }
