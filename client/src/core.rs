@@ -300,7 +300,7 @@ impl RpcError {
             Self::NotSent(cause) | Self::Denied(cause) | Self::NoResponse(cause) => cause,
             Self::Unimplemented => Cause::Transport {
                 address: address.to_owned(),
-                reason: "method not available on this port; admin requests go to a name server (9876) or a broker's API port (10911)".into(),
+                reason: "method not available on this port; admin requests go to a name server (9876) or a broker's API port (10911), and `mqbroker dev` has no name server".into(),
             },
         }
     }

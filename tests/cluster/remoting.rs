@@ -196,7 +196,7 @@ fn dev_broker_answers_route_queries_on_the_port_that_it_prints() {
         assert_eq!(send_once(&api), 0);
         assert_eq!(leaders(&names, "orders"), Some(vec![api]));
         command(bin_dir().join("mqadmin"), &format!("-n {names} topicList")).exits(0, "orders");
-        command(bin_dir().join("mqadmin"), &format!("-n {names} listUser")).exits(2, "without name servers");
+        command(bin_dir().join("mqadmin"), &format!("-n {names} listUser")).exits(1, "has no name server");
     }
 }
 
@@ -230,6 +230,6 @@ fn cluster_with_rocketmq_defaults_has_the_predefined_topics() {
 
     // A predefined topic must not reopen a drained broker group.
     cluster.admin("broker-group drain broker-a").run();
-    assert!(call(&all[0], send_request().with("b", "broker-a")).is_none());
+    assert!(call(&all[0], send_request().with("b", "broker-a").with("c", "none")).is_none());
     cluster.admin("topic create --topic later").exits(0, "broker-a is being drained");
 }

@@ -169,12 +169,6 @@ impl GlobalOptions {
             }
             self.namesrv = Some(LOCAL_NAME_SERVER.to_owned());
         }
-        if let [address] = &split(self.namesrv.as_deref())[..]
-            && (Self { broker: None, ..self.clone() }).is_standalone_broker(address).await?
-        {
-            let text = format!("{address} is a broker without name servers, which store the users and rules");
-            return Err(CliError::usage(text));
-        }
         self.check_cluster().await?;
         Ok(Self { broker: None, ..self })
     }
