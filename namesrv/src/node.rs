@@ -21,10 +21,6 @@ use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
 use crate::name_state::NameState;
 
-/// Heartbeats need no read barrier if the last one is younger than this. A background task runs one every 3
-/// s.
-const LEADERSHIP_CHECK_MS: u64 = 5_000;
-
 /// A name server's Raft group, replicated state and in-memory state.
 pub struct Node {
     pub cluster: String,
@@ -132,14 +128,6 @@ impl Node {
             self.barrier(deadline).await
         } else {
             self.check_fresh()
-        }
-    }
-
-    /// Confirms leadership before responding from local state, unless it was confirmed recently.
-    pub async fn confirm_leadership(&self, context: &RequestContext) -> Result<(), NameError> {
-        match self.contact.age_ms(self.now_ms()) {
-            Some(age) if age < LEADERSHIP_CHECK_MS => Ok(()),
-            _ => self.barrier(context.deadline).await,
         }
     }
 

@@ -77,12 +77,14 @@ async fn process(
         node.propose::<NameResult>(term, &forget, context.deadline).await?;
         tracing::warn!(group, uuid = report.group_uuid, "a recovered broker group replaces the lost one");
     }
-    let outcome = match outcome_without_proposal(node, &report) {
-        Some(outcome) => {
-            // A deposed leader must not respond, or the broker group would not report to the new one.
-            node.confirm_leadership(context).await?;
-            outcome
-        }
+    let mut outcome = outcome_without_proposal(node, &report);
+    if outcome.is_some() {
+        // A deposed leader lacks the newest reports, and its response would keep the broker group from finding the new one.
+        node.barrier(context.deadline).await?;
+        outcome = outcome_without_proposal(node, &report);
+    }
+    let outcome = match outcome {
+        Some(outcome) => outcome,
         None => {
             let applied: NameResult = node.propose(term, &Command::Report(report), context.deadline).await?;
             applied.outcome()
@@ -104,8 +106,7 @@ fn replaces_lost_group(node: &Node, report: &NameReport) -> bool {
     record.is_some_and(|record| supersedes(&report.group_uuid, &record.group_uuid))
 }
 
-/// Returns the outcome of a heartbeat or a fenced report, which need no log entry. This is safe because the
-/// leader's state includes every acknowledged report.
+/// Returns the outcome of a heartbeat or a fenced report, which need no log entry. It holds only after a read barrier.
 fn outcome_without_proposal(node: &Node, report: &NameReport) -> Option<Outcome> {
     let tables = node.state.read();
     let group = tables.table.group(&report.broker_group)?;

@@ -184,6 +184,21 @@ async fn isolated_node_rejects_writes_at_once_and_route_queries_after_a_timeout(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn isolated_leader_does_not_accept_a_heartbeat() {
+    let mut cluster = Cluster::start(Limits::default()).await;
+    cluster.report(0, &full(1, 10, &["orders"])).await;
+    let leader = cluster.leader().await;
+    assert!(!cluster.report(leader, &keep_alive(1, 11)).await.stale);
+    for n in (0..3).filter(|n| *n != leader) {
+        cluster.kill(n).await;
+    }
+    // For all that it knows, the others have registered a newer leader of the broker group.
+    let heartbeat = with_deadline(keep_alive(1, 12));
+    let response = cluster.registry(leader).report(heartbeat).await.expect("a response").into_inner();
+    assert_eq!(response.result.map(|result| result.code), Some(50_002));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn silent_broker_group_is_marked_lost_and_recovers() {
     let limits = Limits { lost_after_ms: 1_500, ..Limits::default() };
     let cluster = Cluster::start(limits).await;
