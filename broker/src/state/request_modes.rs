@@ -1,6 +1,6 @@
 //! Whether the remoting consumers of a group pop or pull a topic.
 //!
-//! A mode is stored by topic name, so it can precede its topic and outlives it. It is deleted with its consumer group.
+//! A mode is stored by topic name, so it outlives its topic. It is deleted with its consumer group.
 
 use std::collections::BTreeMap;
 

@@ -40,15 +40,17 @@ impl Contents {
         let is_marker = |info: &SubscriptionGroupInfo| {
             info.namespace.is_empty() && info.name == marker && !info.consume_enabled
         };
-        let own = || topics.iter().filter(|topic| !is_derived(&topic.name));
         let state = if topics.is_empty() && consumer_groups.iter().any(is_marker) {
             GroupState::Retired
-        } else if own().next().is_some() && !own().any(TopicInfo::is_writable) {
+        } else if crate::predefined::is_closed(
+            topics.iter().map(|topic| (topic.name.as_str(), topic.permission)),
+        ) {
             GroupState::ReadOnly
         } else {
             GroupState::Active
         };
-        let fifo_topics = own().filter(|topic| topic.takes_fifo()).count();
+        let fifo_topics =
+            topics.iter().filter(|topic| !is_derived(&topic.name) && topic.takes_fifo()).count();
         let topics = topics.into_iter().map(|topic| ((topic.namespace.clone(), topic.name.clone()), topic));
         let consumer_groups = consumer_groups
             .into_iter()

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
 use mq_protocol::message::record::{FLAG_COMPRESSED, FLAG_TRANSACTION_PREPARED};
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
+use mq_remoting::compression::ZLIB_FLAGS;
 use mq_remoting::routes::AUTO_CREATE_TOPIC;
 use mq_remoting::{Frame, Rejection, batch, request, response, version};
 use mq_runtime::random;
@@ -17,7 +18,6 @@ use crate::service::validate::BATCH_MESSAGES_MAX;
 
 /// The system flag's bits for the compression algorithm. 0 and 3 both mean zlib.
 const COMPRESSION_TYPE: u32 = 0x700;
-const ZLIB: u32 = 0x300;
 /// The default of RocketMQ's consumers.
 const DEFAULT_RECONSUME_TIMES_MAX: i32 = 16;
 const PRODUCER_GROUP_MAX: usize = 255;
@@ -160,7 +160,7 @@ fn message(header: &Header<'_>, flag: i32, body: Bytes, properties: &[u8]) -> Re
     if header.system_flag & FLAG_COMPRESSED != 0 {
         // In a stored record, type 0 means the gzip of gRPC clients.
         let algorithm = header.system_flag & COMPRESSION_TYPE;
-        system_flag |= FLAG_COMPRESSED | if algorithm == 0 { ZLIB } else { algorithm };
+        system_flag |= if algorithm == 0 { ZLIB_FLAGS } else { FLAG_COMPRESSED | algorithm };
     }
     let immunity_s =
         properties.get(name::CHECK_IMMUNITY_TIME).and_then(|seconds| seconds.parse::<u64>().ok());

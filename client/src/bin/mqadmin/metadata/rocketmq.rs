@@ -19,17 +19,6 @@ const DEFAULT_QUEUES: Queues = Queues { read: 16, write: 16, permission: READ | 
 /// The topic over which RocketMQ's proxies exchange heartbeats.
 const PROXY_TOPIC: &str = "DefaultHeartBeatSyncerTopic";
 
-/// Topics that every RocketMQ broker creates, apart from those with a reserved prefix.
-const BUILT_IN_TOPICS: [&str; 7] = [
-    "TBW102",
-    "SELF_TEST_TOPIC",
-    mq_protocol::predefined::BENCHMARK_TOPIC,
-    "OFFSET_MOVED_EVENT",
-    "SCHEDULE_TOPIC_XXXX",
-    "TRANS_CHECK_MAX_TIME_TOPIC",
-    "CHECKPOINT_TOPIC",
-];
-
 /// The settings and attributes that RaftMQ lacks, with the values that describe what it does anyway.
 const FIXED: &[(&str, &[&str])] = &[
     ("topicFilterType", &["single_tag"]),
@@ -132,12 +121,12 @@ fn item<T>(name: &str, read: impl FnOnce(&mut Vec<String>) -> Result<T, Exclusio
 fn broker_topics<'a>(root: &Value, topics: &[(&'a str, &Value)]) -> BTreeSet<&'a str> {
     let all: BTreeSet<_> = topics.iter().map(|(name, _)| *name).collect();
     let mut own = BTreeSet::new();
-    if !all.iter().any(|name| BUILT_IN_TOPICS.contains(name) || is_reserved(names::topic(name))) {
+    if !all.iter().any(|name| is_built_in(name)) {
         return own;
     }
     // The cluster's topic is a template with 16 queues. Since RocketMQ 4.6, a reply topic identifies it.
     let (mut candidates, mut has_reply) = (Vec::new(), false);
-    for &(name, value) in topics.iter().filter(|(name, _)| !BUILT_IN_TOPICS.contains(name)) {
+    for &(name, value) in topics.iter().filter(|(name, _)| !is_built_in(name)) {
         let number = |key| Fields::new(root, value).ok()?.number::<u32>(key).ok()?;
         if number("perm").is_none_or(|perm| perm & INHERIT == 0) {
             continue;
@@ -159,6 +148,11 @@ fn broker_topics<'a>(root: &Value, topics: &[(&'a str, &Value)]) -> BTreeSet<&'a
     own
 }
 
+/// Returns whether RocketMQ's brokers create the topic themselves.
+fn is_built_in(topic: &str) -> bool {
+    topic == mq_protocol::predefined::BENCHMARK_TOPIC || is_reserved(names::topic(topic))
+}
+
 fn is_reserved(checked: Result<(), names::Invalid>) -> bool {
     checked.is_err_and(|error| matches!(error.problem, Problem::Reserved))
 }
@@ -171,7 +165,7 @@ fn topic(
 ) -> Result<Topic, Exclusion> {
     // Clients send to the trace topic themselves.
     let is_internal = (name.starts_with("RMQ_SYS_") && name != names::TRACE_TOPIC) || name == PROXY_TOPIC;
-    if is_internal || BUILT_IN_TOPICS.contains(&name) || is_reserved(names::topic(name)) {
+    if is_internal || is_built_in(name) {
         return Err(Exclusion::Skipped("a system topic".to_owned()));
     }
     check_name(name, "topicName", &mut fields)?;

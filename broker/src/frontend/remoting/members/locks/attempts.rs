@@ -84,13 +84,12 @@ impl Attempts {
         on_late: impl FnOnce() + Send + 'static,
     ) -> (Response, Option<BoxFuture<'static, ()>>) {
         let mut attempts = self.list.lock();
-        let (mut earlier, mut is_slow) = (None, false);
+        let mut earlier = None;
         let late = attempts.iter().filter(|attempt| matches!(*attempt.state.lock(), State::Late));
         let first_late = late.map(|attempt| attempt.started).min();
         attempts.retain(|attempt| match &mut *attempt.state.lock() {
             State::Running => true,
             State::Late => {
-                is_slow = true;
                 if attempt.body == body {
                     earlier.get_or_insert_with(|| ready(pending()).boxed());
                 }
@@ -124,7 +123,7 @@ impl Attempts {
         let attempt = Arc::new(Attempt { body, started: Instant::now(), state, ended, _budget: budget });
         attempts.push(Arc::clone(&attempt));
         // A rebalance locks one queue after another. Without the wait, they share a commit.
-        let patience = patience.map_or(Duration::MAX, |wait| if is_slow { Duration::ZERO } else { wait });
+        let patience = patience.map_or(Duration::MAX, |wait| first_late.map_or(wait, |_| Duration::ZERO));
         let (respond, response) = oneshot::channel();
         let task = async move {
             let (_ends, mut locking) = (attempt.ended.drop_guard_ref(), pin!(locking));
