@@ -149,7 +149,8 @@ def configuration_page(admin: list[str]) -> list[str]:
         ),
     ]
     for title, (crate, _) in SERVERS.items():
-        rows = list(settings([sources(name) for name in (crate, "auth", "node", "raft", "runtime")], "Config"))
+        root = "BrokerConfig" if crate == "broker" else "Config"
+        rows = list(settings([sources(name) for name in (crate, "auth", "node", "raft", "runtime")], root))
         if crate == "broker":
             # Guards the source parser: it must find every key that a running broker reports.
             config = json.loads(run(*admin, "getBrokerConfig", "--json"))[0]["toml"]

@@ -1,6 +1,7 @@
-//! Settings of `mqbroker`. [`Config::validate`] checks them before anything is opened.
+//! Settings of `mqbroker`. [`BrokerConfig::validate`] checks them before anything is opened.
 
 pub(crate) mod changes;
+mod compat;
 mod console;
 mod consume;
 mod convert;
@@ -18,6 +19,7 @@ pub use mq_raft::{GroupSection, MemberSection, TimerProfile, TimersSection};
 pub use mq_runtime::telemetry::LoggingSection;
 use serde::{Deserialize, Serialize};
 
+pub use self::compat::{Config, Limits};
 pub use self::console::ConsoleSection;
 pub use self::consume::ConsumeSection;
 pub use self::remoting::{PortSection, RemotingSection};
@@ -28,7 +30,8 @@ use crate::tls::{NodeTlsSection, TlsSection};
 /// `"64MiB"`.
 #[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Config {
+#[non_exhaustive]
+pub struct BrokerConfig {
     /// Name of the cluster, identical on every name server and broker. Required.
     pub cluster: String,
     /// Name of this node. It must appear in the member list of each of its broker groups. Required.
@@ -75,7 +78,7 @@ pub struct Config {
     /// Raft timers.
     pub timers: TimersSection,
     /// Resource limits and timeouts.
-    pub limits: Limits,
+    pub limits: LimitsSection,
     /// The CommitLog. Its layout is fixed when a group is created.
     pub log: LogSection,
     /// Disk usage watermarks.
@@ -98,7 +101,7 @@ pub struct Config {
     pub logging: LoggingSection,
 }
 
-impl Config {
+impl BrokerConfig {
     /// Returns the broker groups whose data this node stores, as opposed to those that it is a witness of.
     pub(crate) fn data_groups(&self) -> impl Iterator<Item = &GroupSection> {
         self.broker.group.iter().filter(|group| !group.has_witness(&self.node))
@@ -241,7 +244,8 @@ impl Default for LogSection {
 /// `[limits]`: resource limits and timeouts.
 #[derive(Debug, Clone, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Limits {
+#[non_exhaustive]
+pub struct LimitsSection {
     /// Maximum size of a message body as sent, in bytes. Default 4 MiB; range 1 byte to 4 MiB.
     pub body_bytes_max: u32,
     /// Maximum combined size of a message's user properties, tag and keys, in bytes. Together with the system
@@ -318,7 +322,7 @@ pub struct Limits {
     pub transaction_age_ms_max: u64,
 }
 
-impl Limits {
+impl LimitsSection {
     /// Messages per response for a client that does not choose, as in RocketMQ.
     pub(crate) const DEFAULT_RECEIVE_BATCH: u32 = 32;
     /// The highest value of `receive_batch_max`.
@@ -346,7 +350,7 @@ impl Limits {
     }
 }
 
-impl Default for Limits {
+impl Default for LimitsSection {
     fn default() -> Self {
         Self {
             body_bytes_max: 4 << 20,
@@ -380,7 +384,7 @@ impl Default for Limits {
     }
 }
 
-impl Default for Config {
+impl Default for BrokerConfig {
     fn default() -> Self {
         Self {
             cluster: String::new(),
@@ -402,7 +406,7 @@ impl Default for Config {
             name: NameSection::default(),
             broker: BrokerSection::default(),
             timers: TimersSection::default(),
-            limits: Limits::default(),
+            limits: LimitsSection::default(),
             log: LogSection::default(),
             disk: DiskSection::default(),
             retention: RetentionSection::default(),

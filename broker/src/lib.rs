@@ -30,7 +30,7 @@ pub mod state;
 
 #[doc(hidden)]
 pub use compat::*;
-pub use config::{Config, ConfigError};
+pub use config::{BrokerConfig, Config, ConfigError};
 pub use frontend::console::Console;
 pub use mq_node::{Deps, tls};
 pub use server::{Broker, StartError};

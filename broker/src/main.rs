@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use mq_broker::config::offline::{self, NameServerArg};
 use mq_broker::dump::Messages;
-use mq_broker::{Broker, Config, Console, Deps, StartError, recovery};
+use mq_broker::{Broker, BrokerConfig, Config, Console, Deps, StartError, recovery};
 use mq_node::listener::Bound;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_node::{monitoring, settings};
@@ -132,15 +132,16 @@ fn main() -> ExitCode {
     }
 }
 
+/// Loads the settings for a command that works on the data directory.
 fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
-    let loaded = offline::load(args, NameServerArg::default())?;
-    offline::validate(&loaded)?;
-    Ok(loaded.settings)
+    let loaded = offline::load_as::<BrokerConfig>(args, NameServerArg::default())?;
+    offline::validate_as(&loaded)?;
+    Ok(loaded.settings.into())
 }
 
 fn run(Run { config, namesrv, print }: Run) -> Result<Exit, NotStarted> {
-    let loaded = offline::load(config, namesrv)?;
-    let warnings = offline::validate(&loaded);
+    let loaded = offline::load_as::<BrokerConfig>(config, namesrv)?;
+    let warnings = offline::validate_as(&loaded);
     if print {
         return settings::print_effective(&loaded, warnings);
     }
@@ -150,7 +151,7 @@ fn run(Run { config, namesrv, print }: Run) -> Result<Exit, NotStarted> {
 
 fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {
     let _temporary = dev.create_temporary_directory()?;
-    let mut config = dev.to_config();
+    let mut config = BrokerConfig::from(dev.to_config());
     config.logging.level = telemetry::LogLevel::Warn;
     let warnings = [dev::environment_warnings(), config.warnings(""), config.security_warnings()].concat();
     telemetry::start(config.logging, mq_raft::log_filter, &warnings)?;
@@ -163,7 +164,7 @@ fn block_on(server: impl Future<Output = Result<Exit, NotStarted>>) -> Result<Ex
 }
 
 /// Runs the broker until it is shut down. In dev mode, prints its addresses once it is ready.
-async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStarted> {
+async fn serve(config: &BrokerConfig, dev: Option<&dev::Dev>) -> Result<Exit, NotStarted> {
     let mut lifecycle = Lifecycle::new()?;
     let metrics_port = admin_http::bind("metrics_listen", &config.metrics_listen).await?;
     let admin_port = admin_http::bind("admin_listen", &config.admin_listen).await?;
@@ -199,7 +200,7 @@ async fn serve(config: &Config, dev: Option<&dev::Dev>) -> Result<Exit, NotStart
     let console = Console::default();
     let probes = probes.merge(console.routes(&config.console));
     monitoring::serve(&lifecycle.tasks, admin_port, probes, Arc::clone(&security));
-    let start = Broker::start_with(config.clone(), Deps::system(), lifecycle.shutdown.clone(), |tls| {
+    let start = Broker::start_from(config.clone(), Deps::system(), lifecycle.shutdown.clone(), |tls| {
         security.get_or_init(|| tls.clients().clone());
     });
     let mut broker = start.await.map_err(NotStarted::Start)?;

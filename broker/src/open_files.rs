@@ -3,7 +3,7 @@
 use mq_runtime::open_files;
 use mq_store::state::STATE_FILES;
 
-use crate::config::{Config, ConfigError};
+use crate::config::{BrokerConfig, ConfigError};
 
 /// Descriptors for Raft, metrics and probe connections, their listeners, logging and the async runtimes.
 const RESERVED_PER_PROCESS: u64 = 512;
@@ -25,11 +25,11 @@ pub struct Connections {
 
 impl Connections {
     /// Raises the open-file limit and returns the configured limits, reduced to fit it.
-    pub fn within_limits(config: &Config) -> Result<Self, ConfigError> {
+    pub fn within_limits(config: &BrokerConfig) -> Result<Self, ConfigError> {
         Self::within(config, open_files::raise())
     }
 
-    fn within(config: &Config, allowed: u64) -> Result<Self, ConfigError> {
+    fn within(config: &BrokerConfig, allowed: u64) -> Result<Self, ConfigError> {
         let limits = &config.limits;
         let files = if limits.open_files_max == 0 { allowed } else { allowed.min(limits.open_files_max) };
         let per_group = RESERVED_PER_GROUP
@@ -74,9 +74,12 @@ mod tests {
     use super::*;
     use crate::config::{BrokerSection, GroupSection};
 
-    fn config(groups: usize) -> Config {
+    fn config(groups: usize) -> BrokerConfig {
         let group = |number| GroupSection { name: format!("g{number}"), members: Vec::new() };
-        Config { broker: BrokerSection { group: (0..groups).map(group).collect() }, ..Config::default() }
+        BrokerConfig {
+            broker: BrokerSection { group: (0..groups).map(group).collect() },
+            ..BrokerConfig::default()
+        }
     }
 
     #[test]

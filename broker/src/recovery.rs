@@ -9,7 +9,7 @@ use mq_raft::{GroupConfig, MakeApply};
 use mq_store::{Backend, QueueConfig};
 
 use crate::cluster::acl;
-use crate::config::Config;
+use crate::config::{BrokerConfig, Config};
 use crate::server::group_config;
 use crate::state;
 
@@ -22,7 +22,7 @@ const CONSEQUENCES: &str = "Lost sends are never delivered, messages whose acks 
 /// # Errors
 /// See [`ForceRecover::run`].
 pub fn force_recover(config: &Config, names: &[String], confirmed: bool) -> Result<(), Box<dyn Error>> {
-    let (groups, make_apply) = (select_groups(config, names)?, make_apply());
+    let (groups, make_apply) = (select_groups(&config.to_full(), names)?, make_apply());
     let (data, tls) = (&config.data, &config.node_tls);
     ForceRecover { data, tls, groups, make_apply, consequences: CONSEQUENCES, confirmed }.run()?;
     warn_of_client_offsets("the time printed above");
@@ -48,13 +48,16 @@ pub fn warn_of_client_offsets(time: &str) {
 /// Fails if there is no copy, or if the name servers are unreachable or have other users.
 pub fn restore_users(config: &Config) -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (users, revision) = runtime.block_on(acl::restore::run(config))?;
+    let (users, revision) = runtime.block_on(acl::restore::run(&config.to_full()))?;
     println!("restored {users} users and their rules from this broker's copy of revision {revision}");
     Ok(())
 }
 
 /// Returns the named groups that this node stores, or all of them.
-pub(crate) fn select_groups(config: &Config, names: &[String]) -> Result<Vec<GroupConfig>, Box<dyn Error>> {
+pub(crate) fn select_groups(
+    config: &BrokerConfig,
+    names: &[String],
+) -> Result<Vec<GroupConfig>, Box<dyn Error>> {
     let mut groups: Vec<_> = config.data_groups().map(|section| group_config(config, section)).collect();
     if let Some(name) = names.iter().find(|name| groups.iter().all(|group| group.group != **name)) {
         let known: Vec<_> = groups.iter().map(|group| group.group.as_str()).collect();

@@ -10,7 +10,7 @@ use mq_store::State;
 use mq_store::item::EncodedItem;
 use prost::Message as _;
 
-use crate::config::Config;
+use crate::config::{BrokerConfig, Config};
 use crate::recovery::{make_apply, select_groups, warn_of_client_offsets};
 use crate::state::FAMILIES;
 use crate::state::settings::StoredSettings;
@@ -23,6 +23,7 @@ const RETENTION_PERIOD: &str = "retention.file_reserved_s";
 /// # Errors
 /// See [`Restore::run`].
 pub fn restore(config: &Config, from: &Path, names: &[String]) -> Result<(), Box<dyn Error>> {
+    let config = &config.to_full();
     let (data, groups, make_apply) = (&config.data, select_groups(config, names)?, make_apply());
     // Only the membership has addresses, and it is replaced.
     let detach: Detach<'_> = &|state, _| reset_shorter_retention(state, config);
@@ -32,7 +33,10 @@ pub fn restore(config: &Config, from: &Path, names: &[String]) -> Result<(), Box
 }
 
 /// A period that was set at run time overrides the file, and would delete the messages of an old backup right after the start.
-fn reset_shorter_retention(state: &dyn State, config: &Config) -> Result<Vec<EncodedItem>, Box<dyn Error>> {
+fn reset_shorter_retention(
+    state: &dyn State,
+    config: &BrokerConfig,
+) -> Result<Vec<EncodedItem>, Box<dyn Error>> {
     let stored =
         StoredSettings::load(state)?.values().get(RETENTION_PERIOD).and_then(|text| text.parse::<u64>().ok());
     let configured = config.retention.file_reserved_s;

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::ports::{Listeners, Ports};
 pub(crate) use self::start::group_config;
 use crate::cluster::{acl, admin, name_server_discovery, registration};
-use crate::config::{Config, ConfigError};
+use crate::config::{BrokerConfig, Config, ConfigError};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
 use crate::group::ready::{Readiness, RestartCheck, gateway_readiness, readiness, witness_readiness};
@@ -97,7 +97,17 @@ impl Broker {
 
     /// Like [`Broker::start`], but passes the certificates to `on_tls` before the groups start, which can take long.
     pub async fn start_with(
-        mut config: Config,
+        config: Config,
+        deps: Deps,
+        shutdown: Shutdown,
+        on_tls: impl FnOnce(&Tls),
+    ) -> Result<Self, StartError> {
+        Self::start_from(config.into(), deps, shutdown, on_tls).await
+    }
+
+    /// Like [`Broker::start_with`], but takes every setting.
+    pub async fn start_from(
+        mut config: BrokerConfig,
         mut deps: Deps,
         shutdown: Shutdown,
         on_tls: impl FnOnce(&Tls),
@@ -278,7 +288,7 @@ struct BoundAddresses {
 
 impl BoundAddresses {
     /// Replaces port 0 in this node's member entries with the port that was bound.
-    fn replace_zero_ports(&self, config: &mut Config) {
+    fn replace_zero_ports(&self, config: &mut BrokerConfig) {
         let node = config.node.clone();
         let members = config.broker.group.iter_mut().flat_map(|group| &mut group.members);
         for member in members.filter(|member| member.node == node) {
@@ -305,7 +315,7 @@ struct Services {
 }
 
 impl Services {
-    fn new(config: &Config, deps: &Deps, disk: Arc<DiskMonitor>, tasks: Tasks, tls: Tls) -> Self {
+    fn new(config: &BrokerConfig, deps: &Deps, disk: Arc<DiskMonitor>, tasks: Tasks, tls: Tls) -> Self {
         let address = own_client_address(config);
         let (store_host, clock) = (store_host(&address), Arc::clone(&deps.clock));
         let cluster = Arc::new(ClusterView::new(config, &tls));
@@ -404,13 +414,13 @@ impl Services {
 }
 
 /// Returns this node's client addresses in the configured member lists.
-fn own_addresses(config: &Config) -> impl Iterator<Item = &String> {
+fn own_addresses(config: &BrokerConfig) -> impl Iterator<Item = &String> {
     let members = config.data_groups().flat_map(|group| &group.members);
     members.filter(|member| member.node == config.node).map(|member| &member.client)
 }
 
 /// Returns the address advertised to clients.
-fn own_client_address(config: &Config) -> String {
+fn own_client_address(config: &BrokerConfig) -> String {
     let own = own_addresses(config).next().unwrap_or(&config.client_listen);
     match (&config.advertise, own.rsplit_once(':')) {
         (Some(host), Some((_, port))) => format!("{host}:{port}"),
@@ -419,7 +429,7 @@ fn own_client_address(config: &Config) -> String {
 }
 
 /// Returns the host names that clients use for this node.
-fn own_hosts(config: &Config) -> Vec<String> {
+fn own_hosts(config: &BrokerConfig) -> Vec<String> {
     let mapped = config.remoting.port.iter().filter_map(|port| port.advertise.as_ref());
     let hosts = own_addresses(config)
         .chain(mapped)

@@ -10,7 +10,7 @@ use mq_runtime::telemetry::LogLevel;
 use serde::{Deserialize, Serialize};
 
 use super::convert::Kind;
-use super::{Config, Limits, RetentionSection, convert};
+use super::{BrokerConfig, LimitsSection, RetentionSection, convert};
 
 const CHANGEABLE: &str = "`logging.level`, `retention.*`, `permission`, `auto_create_*`, `default_topic_queues`, \
                           `delay_levels` and the `limits.*` on messages, receives and transactions";
@@ -43,7 +43,7 @@ pub(crate) struct Changes {
     pub stored: Vec<Setting>,
 }
 
-/// The part of [`Config`] that a broker group can override, under the same dotted keys.
+/// The part of [`BrokerConfig`] that a broker group can override, under the same dotted keys.
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Root {
@@ -52,13 +52,13 @@ struct Root {
     default_topic_queues: u32,
     permission: u32,
     delay_levels: String,
-    limits: Limits,
+    limits: LimitsSection,
     retention: RetentionSection,
 }
 
 impl Changes {
-    /// Checks the keys and types, and the ranges of retention. Limits depend on each other: see [`Config::check_change`].
-    pub(crate) fn parse(config: &Config, requested: &[Setting]) -> Result<Self, String> {
+    /// Checks the keys and types, and the ranges of retention. Limits depend on each other: see [`BrokerConfig::check_change`].
+    pub(crate) fn parse(config: &BrokerConfig, requested: &[Setting]) -> Result<Self, String> {
         settings::check_size(requested)?;
         let mut changes = Self::default();
         for setting in requested {
@@ -79,7 +79,7 @@ impl Changes {
                      {CHANGEABLE} can change at run time"
                 ));
             } else {
-                return Err(settings::not_changeable::<Config>(&key, CHANGEABLE));
+                return Err(settings::not_changeable::<BrokerConfig>(&key, CHANGEABLE));
             }
         }
         Ok(changes)
@@ -116,7 +116,7 @@ fn translate(Setting { key, value }: &Setting) -> Result<Setting, String> {
     Ok(Setting { key: own_key.to_owned(), value: value.map_err(|problem| format!("`{key}`: {problem}"))? })
 }
 
-impl Config {
+impl BrokerConfig {
     fn root(&self) -> Root {
         let Self {
             auto_create_topics,
@@ -211,8 +211,8 @@ mod tests {
 
     fn parse(key: &str, value: &str) -> Result<String, String> {
         let setting = Setting { key: key.to_owned(), value: Some(value.to_owned()) };
-        let Changes { stored, .. } = Changes::parse(&Config::default(), &[setting])?;
-        Config::default().check_change(BTreeMap::new(), &stored)?;
+        let Changes { stored, .. } = Changes::parse(&BrokerConfig::default(), &[setting])?;
+        BrokerConfig::default().check_change(BTreeMap::new(), &stored)?;
         Ok(format!("{}={}", stored[0].key, stored[0].value()))
     }
 
@@ -232,7 +232,11 @@ mod tests {
             assert_eq!(parse(key, value).as_deref(), Ok(stored));
         }
         for name in CHANGEABLE_LIMITS {
-            assert_ne!(Config::default().value(&format!("limits.{name}")), "", "{name} is not a setting");
+            assert_ne!(
+                BrokerConfig::default().value(&format!("limits.{name}")),
+                "",
+                "{name} is not a setting"
+            );
         }
     }
 
@@ -241,7 +245,7 @@ mod tests {
         let stored = BTreeMap::from([("limits.delay_ms_max".to_owned(), "60000".to_owned())]);
         let levels = Setting { key: "delay_levels".to_owned(), value: Some("\"1s 1h\"".to_owned()) };
         let reset = Setting { key: "limits.delay_ms_max".to_owned(), value: None };
-        let check = |changes: &[Setting]| Config::default().check_change(stored.clone(), changes);
+        let check = |changes: &[Setting]| BrokerConfig::default().check_change(stored.clone(), changes);
         assert!(check(std::slice::from_ref(&levels)).expect_err("too long").contains("(60000)"));
         assert_eq!(check(&[levels, reset]), Ok(()));
     }

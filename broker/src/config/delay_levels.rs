@@ -1,7 +1,7 @@
 //! RocketMQ's table of delay levels, as text such as `1s 5m 2h 1d`.
 
 use super::validate::invalid;
-use super::{Config, ConfigError};
+use super::{BrokerConfig, ConfigError};
 
 /// RocketMQ's default table.
 pub(crate) const DEFAULT: &str = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h";
@@ -29,7 +29,7 @@ pub(super) fn longest_ms(table: &str) -> Result<u64, String> {
     delays.into_iter().max().ok_or_else(|| "is empty; expected delays such as \"1s 5m 2h\"".to_owned())
 }
 
-impl Config {
+impl BrokerConfig {
     pub(super) fn validate_delay_levels(&self) -> Result<(), ConfigError> {
         let longest = longest_ms(&self.delay_levels).map_err(|problem| invalid("delay_levels", problem))?;
         let limit = self.limits.delay_ms_max;
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn table_is_checked_against_the_delay_limit() {
         let check = |table: &str, limit| {
-            let mut config = Config { delay_levels: table.to_owned(), ..Config::default() };
+            let mut config = BrokerConfig { delay_levels: table.to_owned(), ..BrokerConfig::default() };
             config.limits.delay_ms_max = limit;
             config.validate_delay_levels().map_err(|error| error.problem)
         };

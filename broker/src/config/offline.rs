@@ -8,8 +8,9 @@ use mq_runtime::config_file::{ConfigError, Loaded};
 use mq_runtime::exit::Exit;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 use mq_runtime::process::NotStarted;
+use serde::de::DeserializeOwned;
 
-use super::{Config, convert};
+use super::{BrokerConfig, Config, convert};
 use crate::StartError;
 use crate::open_files::Connections;
 
@@ -50,7 +51,7 @@ impl Command {
     /// Runs the command.
     pub fn run(self) -> Result<Exit, NotStarted<StartError>> {
         match self {
-            Self::Check { sources, namesrv } => check(&load(sources.into_config_args(), namesrv)?),
+            Self::Check { sources, namesrv } => check(&load_as(sources.into_config_args(), namesrv)?),
             Self::Convert { file } => convert::run(&file),
         }
     }
@@ -60,15 +61,20 @@ fn name_server_variable() -> String {
     std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default().to_string_lossy().into_owned()
 }
 
+/// Like [`load_as`], but rejects the settings that [`Config`] lacks.
+pub fn load(args: ConfigArgs, namesrv: NameServerArg) -> Result<Loaded<Config>, Box<ConfigError>> {
+    load_as(args, namesrv)
+}
+
 /// Merges all sources of settings. As in RocketMQ, `NAMESRV_ADDR` applies only if no other source names the name
 /// servers.
-pub fn load(
+pub fn load_as<T: DeserializeOwned + Into<BrokerConfig>>(
     mut args: ConfigArgs,
     NameServerArg { namesrv }: NameServerArg,
-) -> Result<Loaded<Config>, Box<ConfigError>> {
+) -> Result<Loaded<T>, Box<ConfigError>> {
     let as_list = |addresses: String| format!("[{}]", toml::Value::String(addresses));
     args.set.extend(namesrv.map(|addresses| format!("{NAME_SERVERS}={}", as_list(addresses))));
-    let mut loaded = args.into_sources().load::<Config>()?;
+    let mut loaded = args.into_sources().load::<T>()?;
     loaded.unknown_environment.retain(|name| name != mq_store::seeded::VARIABLE);
     let addresses = name_server_variable();
     if !host_port::split_list(&addresses).is_empty() {
@@ -77,9 +83,16 @@ pub fn load(
     Ok(loaded)
 }
 
-/// Validates the settings and returns the warnings about them.
+/// See [`validate_as`].
 pub fn validate(loaded: &Loaded<Config>) -> Result<Vec<String>, Box<ConfigError>> {
-    let config = &loaded.settings;
+    validate_as(loaded)
+}
+
+/// Validates the settings and returns the warnings about them.
+pub fn validate_as<T: Clone + Into<BrokerConfig>>(
+    loaded: &Loaded<T>,
+) -> Result<Vec<String>, Box<ConfigError>> {
+    let config: BrokerConfig = loaded.settings.clone().into();
     config.validate().map_err(|error| loaded.reject(&error.key, error.problem))?;
     let own = [config.warnings(&name_server_variable()), config.security_warnings()].concat();
     let unreachable = config.broker.group.iter().filter_map(|group| {
@@ -91,8 +104,8 @@ pub fn validate(loaded: &Loaded<Config>) -> Result<Vec<String>, Box<ConfigError>
     Ok([loaded.environment_warnings(), own, unreachable.collect()].concat())
 }
 
-fn check(loaded: &Loaded<Config>) -> Result<Exit, NotStarted<StartError>> {
-    let (config, warnings) = (&loaded.settings, validate(loaded)?);
+fn check(loaded: &Loaded<BrokerConfig>) -> Result<Exit, NotStarted<StartError>> {
+    let (config, warnings) = (&loaded.settings, validate_as(loaded)?);
     Connections::within_limits(config).map_err(|error| loaded.reject(&error.key, error.problem))?;
     let named = config.listen_addresses().map(|(key, address)| (key.to_owned(), address));
     let ports = config.remoting.port.iter().enumerate().filter(|(_, port)| !config.is_api_port(port));

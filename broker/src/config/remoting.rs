@@ -4,7 +4,7 @@ use mq_runtime::host_port;
 use serde::{Deserialize, Serialize};
 
 use super::validate::{check_listen, check_name, in_range, invalid};
-use super::{Config, ConfigError};
+use super::{BrokerConfig, ConfigError};
 
 /// `[remoting]`: RocketMQ's TCP protocol, which `DefaultMQProducer` and `DefaultMQPushConsumer` use.
 #[derive(Debug, Clone, Deserialize, Serialize)]
@@ -39,7 +39,7 @@ pub struct PortSection {
     pub advertise: Option<String>,
 }
 
-impl Config {
+impl BrokerConfig {
     /// Returns whether this process has no broker group's data and only forwards remoting requests.
     #[must_use]
     pub fn is_gateway(&self) -> bool {
@@ -140,8 +140,8 @@ mod tests {
     use super::*;
     use crate::config::GroupSection;
 
-    fn config(groups: &[&str], ports: &[(&str, u16)]) -> Config {
-        let mut config = Config::default();
+    fn config(groups: &[&str], ports: &[(&str, u16)]) -> BrokerConfig {
+        let mut config = BrokerConfig::default();
         let group = |name: &&str| GroupSection { name: (*name).to_owned(), members: Vec::new() };
         config.broker.group = groups.iter().map(group).collect();
         let port = |(group, port): &(&str, u16)| PortSection {
@@ -172,8 +172,9 @@ mod tests {
 
     #[test]
     fn ambiguous_ports_and_incomplete_gateways_are_rejected() {
-        let key =
-            |config: &Config| config.validate_remoting().err().map(|error| error.key).unwrap_or_default();
+        let key = |config: &BrokerConfig| {
+            config.validate_remoting().err().map(|error| error.key).unwrap_or_default()
+        };
         assert_eq!(key(&config(&["a"], &[("typo", 1)])), "remoting.port[0].group");
         assert_eq!(key(&config(&["a"], &[("a", 1), ("a", 2)])), "remoting.port[1].group");
         assert_eq!(key(&config(&["a", "b"], &[("a", 1), ("b", 1)])), "remoting.port[1].listen");

@@ -6,15 +6,15 @@ use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_runtime::host_port;
 
 use super::{
-    Config, ConfigError, ConsumeSection, DiskSection, GroupSection, Limits, LogSection, RetentionSection,
-    WhenFull,
+    BrokerConfig, ConfigError, ConsumeSection, DiskSection, GroupSection, LimitsSection, LogSection,
+    RetentionSection, WhenFull,
 };
 
 pub(super) fn invalid(key: impl Into<String>, problem: impl Into<String>) -> ConfigError {
     ConfigError { key: key.into(), problem: problem.into() }
 }
 
-impl Config {
+impl BrokerConfig {
     /// Checks every setting that can be checked without opening files or ports.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check_name("cluster", &self.cluster)?;
@@ -173,7 +173,7 @@ fn validate_consume(consume: &ConsumeSection) -> Result<(), ConfigError> {
     in_range("consume.unwanted_retry_ms", *unwanted_retry_ms, 1_000, 12 * 3_600_000)
 }
 
-impl Limits {
+impl LimitsSection {
     fn validate(&self) -> Result<(), ConfigError> {
         in_range("limits.body_bytes_max", self.body_bytes_max.into(), 1, 4 << 20)?;
         in_range(
@@ -255,7 +255,7 @@ mod tests {
     use crate::config::{BrokerSection, MemberSection};
     use crate::tls::{TlsMode, TlsSection};
 
-    fn valid_config() -> Config {
+    fn valid_config() -> BrokerConfig {
         let member = |n: u16| MemberSection {
             node: format!("b{n}"),
             raft: format!("127.0.0.1:{}", 10912 + n),
@@ -263,16 +263,16 @@ mod tests {
             client: format!("127.0.0.1:{}", 8081 + n),
         };
         let group = GroupSection { name: "broker-a".into(), members: (1..=3).map(member).collect() };
-        Config {
+        BrokerConfig {
             cluster: "c".into(),
             node: "b2".into(),
             data: "/tmp/x".into(),
             broker: BrokerSection { group: vec![group] },
-            ..Config::default()
+            ..BrokerConfig::default()
         }
     }
 
-    fn problem(change: impl FnOnce(&mut Config)) -> String {
+    fn problem(change: impl FnOnce(&mut BrokerConfig)) -> String {
         let mut config = valid_config();
         change(&mut config);
         config.validate().expect_err("must be rejected").to_string()
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn defaults_are_valid() {
         assert_eq!(valid_config().validate(), Ok(()));
-        assert_eq!(Config { advertise: Some("[fd00::1]".into()), ..valid_config() }.validate(), Ok(()));
+        assert_eq!(BrokerConfig { advertise: Some("[fd00::1]".into()), ..valid_config() }.validate(), Ok(()));
     }
 
     #[test]
@@ -302,7 +302,7 @@ mod tests {
         let certificate = || Some("a.pem".into());
         assert!(problem(|c| c.tls.certificate = certificate()).contains("tls.key`: is not set"));
         assert!(problem(|c| c.tls.mode = TlsMode::Required).contains("tls.certificate`: is not set"));
-        let off = |c: &mut Config| {
+        let off = |c: &mut BrokerConfig| {
             c.tls = TlsSection { mode: TlsMode::Off, certificate: certificate(), key: certificate() };
         };
         assert!(problem(off).contains("uses no certificate"));

@@ -3,10 +3,10 @@
 use mq_node::exposure::Exposure;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
-use super::{Config, DiskSection, GroupSection};
+use super::{BrokerConfig, DiskSection, GroupSection};
 use crate::Broker;
 
-impl Config {
+impl BrokerConfig {
     /// Returns the warnings to log at startup. `namesrv_addr` is the value of `NAMESRV_ADDR`, or empty if it
     /// is unset.
     #[must_use]

@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{Semaphore, watch};
 
-use crate::config::Config;
+use crate::config::BrokerConfig;
 use crate::group::consume::ConsumeService;
 use crate::group::disk::{DiskMonitor, QuorumCapacity};
 use crate::group::outage::Outage;
@@ -100,7 +100,7 @@ impl BrokerGroup {
     pub(crate) fn new(
         name: String,
         raft: RaftGroup,
-        config: &Config,
+        config: &BrokerConfig,
         disk: Arc<DiskMonitor>,
         stopped: Arc<AtomicBool>,
     ) -> Self {

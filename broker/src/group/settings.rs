@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 
 use super::{BrokerGroup, Groups};
-use crate::config::Config;
+use crate::config::BrokerConfig;
 use crate::model::{Error, ErrorCode};
 use crate::state::{READ, WRITE};
 
@@ -19,20 +19,20 @@ type Stored = BTreeMap<String, String>;
 
 /// Caches the result of applying stored settings, because requests need it and changes are rare.
 pub(crate) struct SettingsCache {
-    configured: Arc<Config>,
-    last: RwLock<(Stored, Arc<Config>)>,
+    configured: Arc<BrokerConfig>,
+    last: RwLock<(Stored, Arc<BrokerConfig>)>,
     /// When the write permission was last removed, or else when the node started.
     closed_at: Mutex<Instant>,
 }
 
 impl SettingsCache {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &BrokerConfig) -> Self {
         let configured = Arc::new(config.clone());
         let last = RwLock::new((Stored::new(), Arc::clone(&configured)));
         Self { last, configured, closed_at: Mutex::new(Instant::now()) }
     }
 
-    fn get(&self, stored: &Stored) -> Arc<Config> {
+    fn get(&self, stored: &Stored) -> Arc<BrokerConfig> {
         {
             let last = self.last.read();
             if last.0 == *stored {
@@ -52,7 +52,7 @@ impl SettingsCache {
     }
 
     /// Returns the settings for a request that has no broker group yet. Each key comes from the first group that stores it.
-    pub(crate) fn of_node(&self, groups: &Groups) -> Arc<Config> {
+    pub(crate) fn of_node(&self, groups: &Groups) -> Arc<BrokerConfig> {
         let mut merged = Stored::new();
         for group in groups.serving() {
             group.with_stored_settings(|stored| {
@@ -79,12 +79,12 @@ impl BrokerGroup {
     }
 
     /// Returns the settings in effect for this member.
-    pub(crate) fn settings(&self) -> Arc<Config> {
+    pub(crate) fn settings(&self) -> Arc<BrokerConfig> {
         self.with_stored_settings(|stored| self.settings.get(stored))
     }
 
     /// Returns this node's settings without the stored ones.
-    pub(crate) fn configured_settings(&self) -> &Config {
+    pub(crate) fn configured_settings(&self) -> &BrokerConfig {
         &self.settings.configured
     }
 

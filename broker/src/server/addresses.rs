@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::admin;
 use crate::cluster::forward::Forwarder;
-use crate::config::{Config, MemberSection};
+use crate::config::{BrokerConfig, MemberSection};
 use crate::group::BrokerGroup;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -19,7 +19,7 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a member's client address, with the host from `advertise` if the member is this node.
-pub(super) fn client_address(config: &Config, member: &MemberSection) -> String {
+pub(super) fn client_address(config: &BrokerConfig, member: &MemberSection) -> String {
     match (&config.advertise, member.client.rsplit_once(':')) {
         (Some(host), Some((_, port))) if member.node == config.node => format!("{host}:{port}"),
         _ => member.client.clone(),

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{StartError, own_client_address, store_host};
 use crate::cluster::{leader_watch, published};
-use crate::config::{Config, ConfigError};
+use crate::config::{BrokerConfig, ConfigError};
 use crate::frontend;
 use crate::frontend::remoting::{self, RemotingFrontend};
 use crate::open_files::Connections;
@@ -42,7 +42,7 @@ pub(super) struct Listeners {
 }
 
 impl Ports {
-    pub(super) async fn bind(config: &Config) -> Result<Self, StartError> {
+    pub(super) async fn bind(config: &BrokerConfig) -> Result<Self, StartError> {
         let client = Bound::bind("client_listen", &config.client_listen, Port::Client).await?;
         let api = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let own = own_client_address(config);

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{Deps, Services, StartError, addresses};
-use crate::config::{Config, GroupSection};
+use crate::config::{BrokerConfig, GroupSection};
 use crate::group::consume::ConsumeService;
 use crate::group::disk::{GroupCapacity, WitnessCapacity};
 use crate::group::{BrokerGroup, OpenState};
@@ -28,7 +28,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 type StartResult = Result<Arc<BrokerGroup>, StartError>;
 
 struct StartContext {
-    config: Config,
+    config: BrokerConfig,
     deps: Deps,
     transport: Arc<Transport>,
     services: Arc<Services>,
@@ -39,7 +39,7 @@ struct StartContext {
 /// Starts all groups and returns once at least one can serve. Slow groups finish in the background.
 /// Corruption stops only the affected group, unless it is the last one. Any other error is fatal.
 pub(super) async fn start_groups(
-    config: &Config,
+    config: &BrokerConfig,
     deps: &Deps,
     transport: &Arc<Transport>,
     services: &Arc<Services>,
@@ -82,7 +82,7 @@ pub(super) async fn start_groups(
 }
 
 async fn start_witnesses(
-    config: &Config,
+    config: &BrokerConfig,
     deps: &Deps,
     transport: &Arc<Transport>,
     services: &Services,
@@ -199,7 +199,7 @@ fn on_fatal(event: &Fatal, remaining: &AtomicUsize, shutdown: &Shutdown) {
     shutdown.fail(exit, event.to_string());
 }
 
-pub(crate) fn group_config(config: &Config, section: &GroupSection) -> GroupConfig {
+pub(crate) fn group_config(config: &BrokerConfig, section: &GroupSection) -> GroupConfig {
     let members = section.member_configs().into_iter().zip(&section.members).map(|(listed, member)| {
         MemberConfig { client_address: addresses::client_address(config, member), ..listed }
     });

@@ -58,7 +58,7 @@ use crate::cluster::availability::Availability;
 use crate::cluster::forward::{Forwarder, Operation};
 use crate::cluster::other_brokers::OtherBrokers;
 use crate::cluster::routes::{NameServers, Routes};
-use crate::config::Config;
+use crate::config::BrokerConfig;
 use crate::group::Groups;
 use crate::group::settings::SettingsCache;
 use crate::model::{RequestContext, Result};
@@ -69,7 +69,7 @@ const RELAYED_HEARTBEATS_MAX: usize = 2_048;
 /// Serves producers and consumers on any node. A follower forwards requests to the leader.
 pub struct BrokerService {
     /// The settings at startup. See [`Self::settings`] for those that can change.
-    pub(crate) config: Config,
+    pub(crate) config: BrokerConfig,
     settings: SettingsCache,
     pub(crate) guard: Arc<Guard>,
     /// Private, so that no front end can reach a broker group. The start-up code has its own reference.
@@ -105,7 +105,7 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    pub(crate) fn new(config: &Config, tls: &Tls) -> Self {
+    pub(crate) fn new(config: &BrokerConfig, tls: &Tls) -> Self {
         let leader_wait = Duration::from_millis(config.limits.leader_wait_ms_max);
         let forwarder =
             Arc::new(Forwarder::new(config.node.clone(), leader_wait).with_tls(tls.nodes().clone()));
@@ -124,7 +124,7 @@ impl ClusterView {
 
 impl BrokerService {
     pub(crate) fn new(
-        config: &Config,
+        config: &BrokerConfig,
         cluster: Arc<ClusterView>,
         client_address: String,
         store_host: SocketAddr,
@@ -140,7 +140,7 @@ impl BrokerService {
             clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
             producers: Arc::default(),
             sessions: Arc::default(),
-            metrics: Arc::new(Metrics::new(config)),
+            metrics: Arc::new(Metrics::for_broker(config)),
             deliveries: DeliveryTracker::new(config.consume.renewed_invisible_ms),
             clock,
             tasks,
@@ -156,12 +156,12 @@ impl BrokerService {
     }
 
     /// Returns the settings in effect for a request that has no broker group yet.
-    pub(crate) fn settings(&self) -> Arc<Config> {
+    pub(crate) fn settings(&self) -> Arc<BrokerConfig> {
         self.settings.of_node(&self.cluster.groups)
     }
 
     /// Returns the settings in effect for a broker group, as far as this node knows them.
-    pub(crate) fn settings_of(&self, broker_group: &str) -> Arc<Config> {
+    pub(crate) fn settings_of(&self, broker_group: &str) -> Arc<BrokerConfig> {
         self.cluster.groups.named(broker_group).map_or_else(|| self.settings(), |group| group.settings())
     }
 

@@ -8,7 +8,7 @@ use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
 use prost::Message as _;
 
-use crate::config::Limits;
+use crate::config::LimitsSection;
 use crate::group::consume::Filter;
 use crate::model::{BrokerError, ClientType, InvalidRequest, RequestContext, Resource, SendRequest};
 
@@ -52,7 +52,7 @@ pub(crate) fn send(request: &SendRequest) -> crate::model::Result<()> {
 }
 
 /// Checks the configured limits. This is up to the leader, because other nodes may not know those of its broker group.
-pub(crate) fn sizes(request: &SendRequest, limits: &Limits) -> Result<(), Invalid> {
+pub(crate) fn sizes(request: &SendRequest, limits: &LimitsSection) -> Result<(), Invalid> {
     let (bytes_max, limit) = (limits.properties_bytes_max as usize, limits.properties_count_max as usize);
     for message in &request.messages {
         check_length(Field::Body, message.body.len(), limits.body_bytes_max as usize)?;
@@ -183,7 +183,7 @@ mod tests {
         assert!(matches!(batch(&resource("", "t"), 0), Err(InvalidRequest::Batch(_))));
         assert_eq!(check("t", MESSAGES_MAX, "abc"), Ok(()));
         assert_eq!(check("t", MESSAGES_MAX + 1, "x"), Err(ErrorCode::BadRequest));
-        let limits = Limits { body_bytes_max: 3, ..Limits::default() };
+        let limits = LimitsSection { body_bytes_max: 3, ..LimitsSection::default() };
         assert_eq!(sizes(&request("t", 1, "abc"), &limits), Ok(()));
         assert!(matches!(sizes(&request("t", 1, "abcd"), &limits), Err(Invalid { field: Field::Body, .. })));
     }
@@ -194,8 +194,11 @@ mod tests {
         request.messages[0].properties =
             "UNIQ_KEY\u{1}ID\u{2}TAGS\u{1}t\u{2}KEYS\u{1}k l\u{2}a\u{1}1\u{2}b\u{1}2".into();
         let fits = |properties_bytes_max, properties_count_max| {
-            sizes(&request, &Limits { properties_bytes_max, properties_count_max, ..Limits::default() })
-                .is_ok()
+            sizes(
+                &request,
+                &LimitsSection { properties_bytes_max, properties_count_max, ..LimitsSection::default() },
+            )
+            .is_ok()
         };
         assert_eq!([fits(7, 2), fits(6, 2), fits(7, 1)], [true, false, false]);
     }

@@ -12,14 +12,14 @@ use mq_store::OsFileSystem;
 use super::copy::DiskCopy;
 use crate::cluster::forward::Forwarder;
 use crate::cluster::routes::NameServers;
-use crate::config::Config;
+use crate::config::BrokerConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the number of users and the revision of the copy.
 ///
 /// It is one atomic change, because brokers replace their copies with the first table that the name servers publish.
-pub(crate) async fn run(config: &Config) -> Result<(usize, u64), Box<dyn Error>> {
+pub(crate) async fn run(config: &BrokerConfig) -> Result<(usize, u64), Box<dyn Error>> {
     let copy = DiskCopy { fs: Arc::new(OsFileSystem), data: config.data.clone() }.load()?;
     let table = copy.and_then(|copy| copy.table).filter(|table| !table.users.is_empty());
     let table = table.ok_or_else(|| format!("{} holds no copy of the users", config.data.display()))?;

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use mq_runtime::config_file::Sources;
 
 use super::*;
-use crate::config::{AuthMode, Config};
+use crate::config::{AuthMode, BrokerConfig};
 
 const MASTER: &str = "brokerName=broker-a\nbrokerIP1=10.0.0.1\nnamesrvAddr=n1:9876;n2:9876\n";
 
@@ -11,11 +11,11 @@ fn draft(text: &str) -> Draft {
     convert(text.as_bytes(), Some(jiff::tz::offset(8))).expect("properties")
 }
 
-fn load(draft: &Draft) -> Result<Config, String> {
+fn load(draft: &Draft) -> Result<BrokerConfig, String> {
     let mut file = tempfile::NamedTempFile::new().expect("a file");
     std::io::Write::write_all(&mut file, draft.to_toml().as_bytes()).expect("written");
     let sources = Sources { file: Some(file.path().to_owned()), ..Sources::default() };
-    let config = sources.load::<Config>().map_err(|error| error.to_string())?.settings;
+    let config = sources.load::<BrokerConfig>().map_err(|error| error.to_string())?.settings;
     config.validate().map(|()| config).map_err(|error| error.to_string())
 }
 
@@ -40,7 +40,8 @@ fn what_applications_observe_carries_over() {
         "{MASTER}messageDelayLevel=1s 1h 90d\ntimerMaxDelaySec=60\nbrokerPermission=4\ndefaultTopicQueueNums=16\n\
          maxTransferCountOnMessageInMemory=2000\nmaxTransferBytesOnMessageInMemory=1048576"
     ));
-    let Config { delay_levels, permission, default_topic_queues, limits, .. } = load(&draft).expect("valid");
+    let BrokerConfig { delay_levels, permission, default_topic_queues, limits, .. } =
+        load(&draft).expect("valid");
     assert_eq!(draft.tasks, [""; 0]);
     assert_eq!((&*delay_levels, permission, default_topic_queues), ("1s 1h 90d", 4, 16));
     assert_eq!(limits.delay_ms_max, 90 * 86_400_000);

@@ -5,7 +5,7 @@ use mq_runtime::config_file;
 use toml::Value;
 
 use super::draft::{Draft, shown};
-use crate::config::{Config, GroupSection, Limits, MemberSection, delay_levels};
+use crate::config::{BrokerConfig, GroupSection, LimitsSection, MemberSection, delay_levels};
 
 const TLS_DIRECTORY: &str = "/etc/raftmq/tls";
 
@@ -91,7 +91,8 @@ pub(super) fn convert(draft: &mut Draft, offset: Option<Offset>) {
 /// Raises the delay limit if it is below the longest delay level. RocketMQ has no such dependency.
 fn raise_delay_limit(draft: &mut Draft) {
     let seconds = draft.peek("timerMaxDelaySec").and_then(|text| text.parse::<u64>().ok());
-    let limit_ms = seconds.map_or(Limits::default().delay_ms_max, |seconds| seconds.saturating_mul(1_000));
+    let limit_ms =
+        seconds.map_or(LimitsSection::default().delay_ms_max, |seconds| seconds.saturating_mul(1_000));
     let table = draft.peek("messageDelayLevel").unwrap_or(delay_levels::DEFAULT);
     if let Some(longest_ms) = delay_levels::longest_ms(table).ok().filter(|ms| *ms > limit_ms) {
         draft.take("timerMaxDelaySec");
@@ -131,7 +132,8 @@ fn validate(key: &str, value: &Value) -> Result<(), String> {
         return delay_levels::longest_ms(table).map(drop);
     }
     let (name, address) = (|| "x".to_owned(), || "x:1".to_owned());
-    let mut config = Config { cluster: name(), node: name(), data: name().into(), ..Config::default() };
+    let mut config =
+        BrokerConfig { cluster: name(), node: name(), data: name().into(), ..BrokerConfig::default() };
     let member = MemberSection { node: name(), raft: address(), api: address(), client: address() };
     config.broker.group.push(GroupSection { name: name(), members: vec![member] });
     config_file::with_value(&config, key, &value.to_string())?.validate().map_err(|error| error.problem)

@@ -13,7 +13,7 @@ use mq_auth::Caller;
 use mq_node::monitoring::{Origin, Rejection};
 use mq_node::tls::TlsMode;
 
-use crate::config::Config;
+use crate::config::BrokerConfig;
 use crate::service::BrokerService;
 
 const FORM_BYTES_MAX: usize = 256 << 10;
@@ -86,7 +86,7 @@ fn is_cross_site(method: &Method, headers: &HeaderMap, host: &str) -> bool {
 }
 
 /// Returns whether `host` cannot be the name of another site that has been made to resolve to this node.
-fn is_own_host(config: &Config, host: &str) -> bool {
+fn is_own_host(config: &BrokerConfig, host: &str) -> bool {
     let members = config.broker.group.iter().flat_map(|group| &group.members);
     let addresses =
         members.filter(|member| member.node == config.node).flat_map(|own| [&own.api, &own.client]);

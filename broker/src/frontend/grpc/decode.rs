@@ -8,7 +8,7 @@ use mq_protocol::v2;
 use tonic::metadata::MetadataMap;
 
 use super::language::Language;
-use crate::config::Limits;
+use crate::config::LimitsSection;
 use crate::frontend::context::{header, truncated};
 use crate::model::format_error;
 use crate::model::{self, BrokerError, Error, ErrorCode, InvalidRequest, Result};
@@ -42,7 +42,7 @@ pub(in crate::frontend) fn send(
     // The leader checks the configured limits.
     let limits = MessageLimits {
         properties_bytes: PROPERTIES_LIMIT,
-        properties: Limits::PROPERTIES_COUNT_LIMIT as usize,
+        properties: LimitsSection::PROPERTIES_COUNT_LIMIT as usize,
         ..MessageLimits::default()
     };
     let messages = messages.into_iter().map(|sent| message(sent, &limits, sequence.is_some()));

@@ -57,7 +57,7 @@ pub(crate) use remoting_pop::Popped;
 pub(crate) use short_handle::ShortHandle;
 pub(crate) use start::{Correction, start_offset};
 
-use crate::config::Limits;
+use crate::config::LimitsSection;
 use crate::model::BrokerError;
 use crate::state::dispatch::WaitTable;
 use crate::state::{StateView, SubscriptionGroup, Topic};
@@ -67,9 +67,9 @@ use selector::{Selector, SelectorKey};
 use skipped::SkippedRetries;
 
 /// Maximum messages per response for remoting clients.
-pub const MAX_BATCH: usize = Limits::DEFAULT_RECEIVE_BATCH as usize;
+pub const MAX_BATCH: usize = LimitsSection::DEFAULT_RECEIVE_BATCH as usize;
 /// Maximum messages per response.
-pub(crate) const BATCH_LIMIT: usize = Limits::RECEIVE_BATCH_LIMIT as usize;
+pub(crate) const BATCH_LIMIT: usize = LimitsSection::RECEIVE_BATCH_LIMIT as usize;
 /// Record bytes after which no further message is added to a response.
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 /// Maximum concurrent receives and pulls per broker group.

@@ -12,7 +12,7 @@ use mq_protocol::{command, feature_level};
 use mq_runtime::telemetry::{self, LogLevel};
 
 use super::{AdminService, ok};
-use crate::config::Config;
+use crate::config::BrokerConfig;
 use crate::config::changes::{Changes, is_retention};
 use crate::group::{BrokerGroup, encode_command};
 use crate::model::{BrokerError, Error, ErrorCode, RequestContext, Result};
@@ -56,12 +56,12 @@ impl AdminService {
     }
 
     /// Returns the settings in effect for this node's member of a broker group.
-    pub(crate) fn replica_config(&self, replica: Replica<'_>) -> Config {
+    pub(crate) fn replica_config(&self, replica: Replica<'_>) -> BrokerConfig {
         self.effective_config(&replica.0.stored_settings())
     }
 
     /// Returns this node's settings with the current log level, overridden by those that a broker group stores.
-    fn effective_config(&self, stored: &BTreeMap<String, String>) -> Config {
+    fn effective_config(&self, stored: &BTreeMap<String, String>) -> BrokerConfig {
         let mut config = self.broker.config.with_stored(stored);
         config.logging.level = telemetry::changed_level().unwrap_or(config.logging.level);
         config

@@ -27,7 +27,7 @@ use rustc_hash::FxHashMap;
 
 pub(crate) use self::traffic::{Flow, History};
 use self::traffic::{Traffic, Volume};
-use crate::config::Config;
+use crate::config::{BrokerConfig, Config};
 use crate::group::BrokerGroup;
 use crate::model::{Delivery, Message, MessageType, content_type};
 use crate::state::{SubscriptionGroup, Topic};
@@ -281,6 +281,10 @@ struct ActiveSeries {
 impl Metrics {
     /// Creates the metrics of a broker.
     pub fn new(config: &Config) -> Self {
+        Self::for_broker(&config.to_full())
+    }
+
+    pub(crate) fn for_broker(config: &BrokerConfig) -> Self {
         // RocketMQ's `node_id` is the broker name. A process with several broker groups has no single one.
         let node_id = match config.data_groups().collect::<Vec<_>>()[..] {
             [only] => &only.name,

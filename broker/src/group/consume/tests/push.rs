@@ -51,7 +51,7 @@ pub(super) fn start_maintenance(node: &mut Node, settings: ConsumeSection) -> Ma
     let group = Arc::new(BrokerGroup::new(
         "broker-a".into(),
         node.raft.clone(),
-        &crate::config::Config::default(),
+        &crate::config::BrokerConfig::default(),
         disk,
         Arc::default(),
     ));
