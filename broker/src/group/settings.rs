@@ -51,6 +51,10 @@ impl SettingsCache {
         config
     }
 
+    fn closed_recently(&self) -> bool {
+        self.closed_at.lock().elapsed() < ROUTE_GRACE
+    }
+
     /// Returns the settings for a request that has no broker group yet. Each key comes from the first group that stores it.
     pub(crate) fn of_node(&self, groups: &Groups) -> Arc<BrokerConfig> {
         let mut merged = Stored::new();
@@ -106,9 +110,8 @@ impl BrokerGroup {
     /// Like [`Self::require_writable`], but lets a remoting producer follow a route from before the change. One that goes
     /// on sending ignores the permission, as with an order configuration.
     pub(crate) fn require_recently_writable(&self) -> Result<(), Error> {
-        self.require_writable().or_else(|error| {
-            if self.settings.closed_at.lock().elapsed() < ROUTE_GRACE { Ok(()) } else { Err(error) }
-        })
+        self.require_writable()
+            .or_else(|error| if self.settings.closed_recently() { Ok(()) } else { Err(error) })
     }
 
     fn require_permission(&self, bit: u32, access: &str) -> Result<(), Error> {
@@ -119,5 +122,21 @@ impl BrokerGroup {
                 format!("broker group {:?} is not {access}: its permission is {permission}", self.name),
             )),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn route_grace_restarts_only_when_the_write_permission_is_removed() {
+        let cache = SettingsCache::new(&BrokerConfig::default());
+        let restarts = |permission: &str| {
+            *cache.closed_at.lock() -= ROUTE_GRACE;
+            cache.get(&Stored::from([("permission".to_owned(), permission.to_owned())]));
+            cache.closed_recently()
+        };
+        assert_eq!(["2", "4", "4", "0", "6", "0"].map(restarts), [false, true, false, false, false, true]);
     }
 }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::MessageType;
-use crate::cluster::{QueueInfo, SubscriptionGroupInfo};
+use crate::cluster::{ListTopicsResponse, QueueInfo, SubscriptionGroupInfo};
 
 const GROUPS: [&str; 3] = ["a", "b", "c"];
 const NORMAL: u32 = MessageType::Normal as u32;
@@ -282,6 +282,20 @@ fn a_broker_group_drains_only_if_its_sends_go_elsewhere() {
         topic_targets(&cluster, &spec(|topic| topic.name = "new".into()), &Scope::Default).expect("targets")
     };
     assert_eq!((new(6), new(4)), (names("bc"), names("abc")));
+}
+
+#[test]
+fn new_fifo_topic_avoids_a_broker_group_that_rejects_sends() {
+    let targets = |rejecting: &str| {
+        let contents = |group| {
+            let read_only = rejecting.contains(group);
+            Contents::listed(group, ListTopicsResponse { read_only, ..Default::default() }, Vec::new())
+        };
+        let cluster = Inventory::new(GROUPS.map(|group| (group.to_owned(), contents(group))));
+        topic_targets(&cluster, &spec(|topic| topic.message_type = Some(FIFO)), &Scope::Default)
+            .expect("targets")
+    };
+    assert_eq!(["", "a", "ab", "abc"].map(targets), ["a", "b", "c", "a"].map(names));
 }
 
 #[test]
