@@ -78,6 +78,10 @@ async fn process(
         tracing::warn!(group, uuid = report.group_uuid, "a recovered broker group replaces the lost one");
     }
     let mut outcome = outcome_without_proposal(node, &report);
+    if outcome == Some(Outcome::Unchanged) {
+        // The group is alive, even if the barrier fails.
+        node.liveness.record_heartbeat(&group, node.now_ms());
+    }
     if outcome.is_some() {
         // A deposed leader lacks the newest reports, and its response would keep the broker group from finding the new one.
         node.barrier(context.deadline).await?;

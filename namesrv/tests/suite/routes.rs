@@ -193,9 +193,12 @@ async fn isolated_leader_does_not_accept_a_heartbeat() {
         cluster.kill(n).await;
     }
     // For all that it knows, the others have registered a newer leader of the broker group.
+    cluster.clock.advance(1_000);
     let heartbeat = with_deadline(keep_alive(1, 12));
     let response = cluster.registry(leader).report(heartbeat).await.expect("a response").into_inner();
     assert_eq!(response.result.map(|result| result.code), Some(50_002));
+    let heard_ms_ago = cluster.cluster(leader).await.groups[0].heard_ms_ago;
+    assert_eq!(heard_ms_ago, Some(0), "the group must not be marked lost when the quorum returns");
 }
 
 #[tokio::test(flavor = "multi_thread")]
