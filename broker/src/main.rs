@@ -136,7 +136,7 @@ fn main() -> ExitCode {
 fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
     let loaded = offline::load_as::<BrokerConfig>(args, NameServerArg::default())?;
     offline::validate_as(&loaded)?;
-    Ok(loaded.settings.into())
+    Ok(Config::subset_of(loaded.settings))
 }
 
 fn run(Run { config, namesrv, print }: Run) -> Result<Exit, NotStarted> {

@@ -11,6 +11,17 @@ use super::{
 use crate::Broker;
 use crate::tls::{NodeTlsSection, TlsSection};
 
+/// Drops the fields that `T` lacks. It is not `From`, so that no setting is lost by accident.
+trait Narrow<T> {
+    fn narrow(self) -> T;
+}
+
+impl<T> Narrow<T> for T {
+    fn narrow(self) -> T {
+        self
+    }
+}
+
 /// Declares a struct with some of the fields of `$full`, and the conversions between the two.
 macro_rules! subset {
     ($(#[$doc:meta])* $name:ident of $full:ident { $($field:ident: $type:ty,)* }) => {
@@ -24,16 +35,15 @@ macro_rules! subset {
             )*
         }
 
-        /// Drops the other settings.
-        impl From<$full> for $name {
-            fn from(full: $full) -> Self {
-                Self { $($field: full.$field.into(),)* }
+        impl Narrow<$name> for $full {
+            fn narrow(self) -> $name {
+                $name { $($field: self.$field.narrow(),)* }
             }
         }
 
         impl Default for $name {
             fn default() -> Self {
-                $full::default().into()
+                $full::default().narrow()
             }
         }
 
@@ -111,6 +121,13 @@ subset! {
 }
 
 impl Config {
+    /// Drops the settings that this type lacks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn subset_of(full: BrokerConfig) -> Self {
+        full.narrow()
+    }
+
     pub(crate) fn to_full(&self) -> BrokerConfig {
         self.clone().into()
     }

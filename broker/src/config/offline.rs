@@ -61,7 +61,7 @@ fn name_server_variable() -> String {
     std::env::var_os(NAME_SERVER_VARIABLE).unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Like [`load_as`], but rejects the settings that [`Config`] lacks.
+/// Like [`load_as`], but treats the settings that [`Config`] lacks as unknown.
 pub fn load(args: ConfigArgs, namesrv: NameServerArg) -> Result<Loaded<Config>, Box<ConfigError>> {
     load_as(args, namesrv)
 }
