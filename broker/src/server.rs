@@ -328,11 +328,9 @@ impl Services {
             tasks,
             tls,
         ));
-        let (settings, members) = (config.retention.clone(), Arc::default());
         let retention = Arc::new(Retention {
-            settings,
             disk: config.disk.clone(),
-            members,
+            members: Arc::default(),
             subscriptions: service.clone(),
         });
         let (broker, random) = (Arc::clone(&service), deps.random.clone());

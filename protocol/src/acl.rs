@@ -7,6 +7,7 @@ use std::str::FromStr;
 pub use ipnet::IpNet;
 
 use crate::cluster::{AclAction, AclDecision, AclPolicy, AclRule, Secret, UserType};
+use crate::names::quote;
 
 /// Maximum length of a user name, in bytes.
 pub const USER_NAME_LIMIT: usize = 128;
@@ -166,10 +167,6 @@ pub fn rule(rule: &AclRule) -> Result<AclRule, InvalidAcl> {
     rule.sources.iter().try_for_each(|text| source(text).map(drop))?;
     let sources = rule.sources.iter().map(|text| text.trim().to_owned()).collect();
     Ok(AclRule { resource, actions, sources, ..*rule })
-}
-
-fn quote(text: &str) -> String {
-    format!("{:?}", &text[..text.floor_char_boundary(128)])
 }
 
 #[cfg(test)]

@@ -192,6 +192,13 @@ impl Invalid {
     }
 }
 
+/// Quotes the start of a client's text for an error message.
+#[doc(hidden)]
+#[must_use]
+pub fn quote(text: &str) -> String {
+    format!("{:?}", &text[..text.floor_char_boundary(128)])
+}
+
 /// Checks a client-visible topic name: at most 127 bytes, or 255 for `%RETRY%` and `%DLQ%` topics.
 pub fn topic(name: &str) -> Result<(), Invalid> {
     let derived = name.starts_with(RETRY_PREFIX) || name.starts_with(DEAD_LETTER_PREFIX);

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
-use crate::{Frame, JSON_BODY_BYTES_MAX, Rejection};
+use crate::Rejection;
 
 /// Acks for one broker group.
 #[derive(Debug, Deserialize)]
@@ -39,18 +39,6 @@ pub struct QueueAcks {
     bit_set: String,
 }
 
-impl BatchAck {
-    /// Parses the body of a request.
-    pub fn decode(request: &Frame) -> Result<Self, Rejection> {
-        match request.body.len() {
-            ..=JSON_BODY_BYTES_MAX => request.json(),
-            size => Err(Rejection::invalid(format!(
-                "the body has {size} bytes, the limit is {JSON_BODY_BYTES_MAX}"
-            ))),
-        }
-    }
-}
-
 impl QueueAcks {
     /// Returns the queue offsets in ascending order.
     pub fn offsets(&self) -> Result<impl Iterator<Item = u64> + use<>, Rejection> {
@@ -68,7 +56,7 @@ mod tests {
     #[test]
     fn bits_count_from_the_start_offset() {
         let body = r#"{"acks":[{"b":"BQI=","c":"g","it":1,"pt":2,"q":3,"r":"0","rq":4,"so":10,"t":"t"}],"brokerName":"a"}"#;
-        let batch = BatchAck::decode(&Frame::request(0).with_body(body)).expect("valid");
+        let batch: BatchAck = crate::Frame::request(0).with_body(body).bounded_json().expect("valid");
         assert_eq!(Vec::from_iter(batch.acks[0].offsets().expect("Base64")), [10, 12, 19]);
     }
 }

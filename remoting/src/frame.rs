@@ -162,6 +162,16 @@ impl Frame {
         self.optional_text(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
+    /// Like [`Self::json`], but rejects a body above the limit for consumers' requests.
+    #[doc(hidden)]
+    pub fn bounded_json<T: DeserializeOwned>(&self) -> Result<T, Rejection> {
+        let (size, limit) = (self.body.len(), crate::JSON_BODY_BYTES_MAX);
+        if size > limit {
+            return Err(Rejection::invalid(format!("the body has {size} bytes, the limit is {limit}")));
+        }
+        self.json()
+    }
+
     /// Parses the body as JSON.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Rejection> {
         serde_json::from_slice(&self.body).map_err(|error| {

@@ -1,9 +1,9 @@
 //! The requirement of every request code. It is derived from the same fields that the handlers read.
 
+use mq_remoting::Frame;
 use mq_remoting::batch_ack::BatchAck;
 use mq_remoting::request::*;
 use mq_remoting::routes::AUTO_CREATE_TOPIC;
-use mq_remoting::{Frame, JSON_BODY_BYTES_MAX};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -68,7 +68,7 @@ impl<'a> Request<'a> {
     }
 
     fn body<T: DeserializeOwned>(self) -> Option<T> {
-        Some(self.0).filter(|request| request.body.len() <= JSON_BODY_BYTES_MAX)?.json().ok()
+        self.0.bounded_json().ok()
     }
 
     fn of_clients(self) -> Option<R> {
@@ -90,7 +90,7 @@ impl<'a> Request<'a> {
             | NOTIFICATION
             | ACK_MESSAGE
             | CHANGE_MESSAGE_INVISIBLETIME => self.both("consumerGroup", A::SUB),
-            BATCH_ACK_MESSAGE => BatchAck::decode(self.0).ok()?.acks.iter().fold(R::USER, |all, acks| {
+            BATCH_ACK_MESSAGE => self.body::<BatchAck>()?.acks.iter().fold(R::USER, |all, acks| {
                 all.group("", &acks.consumer_group, A::SUB).topic("", &acks.topic, A::SUB)
             }),
             QUERY_CONSUMER_OFFSET => self.both("consumerGroup", A::DESCRIBE),

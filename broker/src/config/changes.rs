@@ -118,24 +118,14 @@ fn translate(Setting { key, value }: &Setting) -> Result<Setting, String> {
 
 impl BrokerConfig {
     fn root(&self) -> Root {
-        let Self {
-            auto_create_topics,
-            auto_create_groups,
-            default_topic_queues,
-            permission,
-            delay_levels,
-            limits,
-            retention,
-            ..
-        } = self.clone();
         Root {
-            auto_create_topics,
-            auto_create_groups,
-            default_topic_queues,
-            permission,
-            delay_levels,
-            limits,
-            retention,
+            auto_create_topics: self.auto_create_topics,
+            auto_create_groups: self.auto_create_groups,
+            default_topic_queues: self.default_topic_queues,
+            permission: self.permission,
+            delay_levels: self.delay_levels.clone(),
+            limits: self.limits.clone(),
+            retention: self.retention.clone(),
         }
     }
 

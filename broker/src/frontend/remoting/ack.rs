@@ -62,7 +62,7 @@ pub(super) async fn one(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 }
 
 pub(super) async fn batch(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let BatchAck { broker_name, acks } = BatchAck::decode(&call.request)?;
+    let BatchAck { broker_name, acks } = call.request.bounded_json()?;
     broker_name.map_or(Ok(()), |named| check_broker_group(call, &named))?;
     let (mut by_subscription, mut count) = (BTreeMap::<_, Vec<_>>::new(), 0);
     for part in &acks {

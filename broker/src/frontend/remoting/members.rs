@@ -5,11 +5,11 @@ mod disconnect;
 pub(super) mod heartbeat;
 pub(super) mod locks;
 
-use mq_protocol::names;
+use mq_protocol::names::{self, quote};
 use mq_remoting::{Frame, Rejection, response};
 use serde_json::json;
 
-use self::bodies::{AssignmentQuery, ClientCheck, parse, quote};
+use self::bodies::{AssignmentQuery, ClientCheck};
 use super::requests::{Role, spec};
 use super::{Call, Leader, Result};
 use crate::model::resource;
@@ -92,7 +92,7 @@ pub(super) async fn consumer_list(call: &Call, leader: Leader<'_>) -> Result<Fra
 }
 
 pub(super) async fn check_filter(call: &Call, _: Leader<'_>) -> Result<Frame> {
-    if let Some(subscription) = parse::<ClientCheck>(&call.request)?.subscription_data {
+    if let Some(subscription) = call.request.bounded_json::<ClientCheck>()?.subscription_data {
         let subscription = subscription.decode()?;
         validate::filter(&subscription.expression, subscription.sql)?;
     }
@@ -100,7 +100,7 @@ pub(super) async fn check_filter(call: &Call, _: Leader<'_>) -> Result<Frame> {
 }
 
 pub(super) async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let query: AssignmentQuery = parse(&call.request)?;
+    let query: AssignmentQuery = call.request.bounded_json()?;
     names::topic(&query.topic)?;
     let (members, strategy, mode) = if bodies::is_broadcasting(query.message_model.as_ref())? {
         (vec![query.client_id.clone()], Strategy::Ranges, RequestMode::Pull)
@@ -133,7 +133,8 @@ pub(super) async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame>
 }
 
 pub(super) async fn set_request_mode(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let bodies::RequestMode { topic, consumer_group, mode, pop_share_queue_num } = parse(&call.request)?;
+    let bodies::RequestMode { topic, consumer_group, mode, pop_share_queue_num } =
+        call.request.bounded_json()?;
     let is_retry_topic = topic.starts_with(names::RETRY_PREFIX);
     let mode = match mode.as_deref() {
         None | Some("PULL") if is_retry_topic => return Ok(Frame::ok()),

@@ -66,7 +66,7 @@ use receive::Demand;
 use selector::{Selector, SelectorKey};
 use skipped::SkippedRetries;
 
-/// Maximum messages per response for remoting clients.
+/// Messages per response for a remoting client that does not choose.
 pub const MAX_BATCH: usize = LimitsSection::DEFAULT_RECEIVE_BATCH as usize;
 /// Maximum messages per response.
 pub(crate) const BATCH_LIMIT: usize = LimitsSection::RECEIVE_BATCH_LIMIT as usize;

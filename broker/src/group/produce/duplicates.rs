@@ -27,12 +27,15 @@ impl BrokerGroup {
         if request.producer.is_some() {
             return Ok(results);
         }
-        let repeated = |result: &Result<MessageResult, _>| {
+        let original_offset = |result: &Result<MessageResult, _>| {
             result.as_ref().ok().filter(|stored| stored.repeat).map(|first| LogOffset(first.item_offset))
         };
-        let (repeats, offsets): (Vec<_>, Vec<_>) =
-            results.iter().enumerate().filter_map(|(index, result)| Some((index, repeated(result)?))).unzip();
-        if repeats.is_empty() {
+        let (duplicates, offsets): (Vec<_>, Vec<_>) = results
+            .iter()
+            .enumerate()
+            .filter_map(|(index, result)| Some((index, original_offset(result)?)))
+            .unzip();
+        if duplicates.is_empty() {
             return Ok(results);
         }
         // One read for all, since a batch can have tens of thousands of messages.
@@ -42,7 +45,7 @@ impl BrokerGroup {
             tokio::time::timeout_at(request.deadline.into(), reading).await.ok().and_then(Result::ok);
         let mut copies = copies.unwrap_or_default().into_iter();
         let (mut indexes, mut messages) = (Vec::new(), Vec::new());
-        for index in repeats {
+        for index in duplicates {
             let message = &request.messages[index];
             match copies.next().and_then(|first| is_retry(message, first)) {
                 Some(true) => {}

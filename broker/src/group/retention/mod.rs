@@ -46,8 +46,6 @@ pub(crate) trait SubscriptionSource: Send + Sync {
 
 /// Applies the retention policy to the groups that this node leads.
 pub(crate) struct Retention {
-    /// This node's settings, which those stored in a broker group override.
-    pub settings: RetentionSection,
     pub disk: DiskSection,
     pub members: Arc<MemberMonitor>,
     pub subscriptions: Arc<dyn SubscriptionSource>,
@@ -61,7 +59,7 @@ impl Retention {
 
     pub(crate) async fn run(self: Arc<Self>, group: Arc<BrokerGroup>, stop: CancellationToken) {
         let (mut stored, mut last_pass) = (BTreeMap::new(), Instant::now());
-        let mut interval = Duration::from_millis(self.settings.clean_interval_ms);
+        let mut interval = Duration::from_millis(group.configured_settings().retention.clean_interval_ms);
         while tokio::time::timeout(interval.min(SETTINGS_POLL_INTERVAL), stop.cancelled()).await.is_err() {
             let current = group.stored_settings();
             if current != stored {

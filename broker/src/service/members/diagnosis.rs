@@ -1,13 +1,13 @@
-//! Judges the consumers of a group: which topics they have dropped, and which well-known mistakes they make.
+//! Checks the consumers of a group: which topics they have dropped, and which well-known mistakes they make.
 //!
-//! The log, the metrics, the admin tools and the console all take their verdict from here.
+//! The log, the metrics, the admin tools and the console all report these results.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mq_protocol::cluster::{ConsumerProblem, ConsumerSubscription};
-use mq_protocol::names::{RETRY_PREFIX, resource_key};
+use mq_protocol::names::{RETRY_PREFIX, quote, resource_key};
 
 use crate::group::OpenState;
 use crate::group::consume::Subscription;
@@ -184,10 +184,6 @@ impl<'a> Diagnosis<'a> {
 
 /// The clustering members that subscribe to each topic, without retry topics. No list is empty.
 type Readers<'a> = BTreeMap<&'a str, Vec<(&'a Member, &'a ConsumerSubscription)>>;
-
-fn quote(text: &str) -> String {
-    format!("{:?}", &text[..text.floor_char_boundary(128)])
-}
 
 fn mixed_models(broadcasting: &[&Member], clustering: &[&Member]) -> Option<Finding> {
     let description = format!(

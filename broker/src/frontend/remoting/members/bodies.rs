@@ -2,24 +2,9 @@
 
 use mq_protocol::cluster::consumer_registration::{Start, Style};
 use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
-use mq_remoting::{Frame, JSON_BODY_BYTES_MAX, Rejection, response};
-use serde::de::DeserializeOwned;
+use mq_protocol::names::quote;
+use mq_remoting::{Rejection, response};
 use serde::{Deserialize, Serialize};
-
-pub(super) fn parse<T: DeserializeOwned>(request: &Frame) -> Result<T, Rejection> {
-    let size = request.body.len();
-    if size > JSON_BODY_BYTES_MAX {
-        return Err(Rejection::invalid(format!(
-            "the body has {size} bytes, the limit is {JSON_BODY_BYTES_MAX}"
-        )));
-    }
-    request.json()
-}
-
-/// Quotes the start of a client's text for an error message.
-pub(super) fn quote(text: &str) -> String {
-    format!("{:?}", &text[..text.floor_char_boundary(128)])
-}
 
 /// A Java enum constant, by its name or its ordinal. RocketMQ accepts both.
 #[derive(Deserialize)]

@@ -7,10 +7,10 @@ use futures::{StreamExt as _, stream};
 use mq_node::Throttle;
 use mq_protocol::cluster::consumer_registration::Style;
 use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
-use mq_protocol::names;
+use mq_protocol::names::{self, quote};
 use mq_remoting::{Frame, Rejection, request};
 
-use super::bodies::{Consumer, Heartbeat, parse, quote};
+use super::bodies::{Consumer, Heartbeat};
 use super::disconnect;
 use crate::frontend::remoting::{Call, Failure, Leader, Result};
 use crate::model::{ClientType, Outcome, Resource};
@@ -35,7 +35,7 @@ const STARTING: Duration = Duration::from_millis(900);
 static FAILURES: LazyLock<Throttle> = LazyLock::new(Throttle::default);
 
 fn decode(request: &Frame) -> Result<Heartbeat> {
-    let mut heartbeat: Heartbeat = parse(request)?;
+    let mut heartbeat: Heartbeat = request.bounded_json()?;
     names::client_id(&heartbeat.client_id)?;
     let producers = heartbeat.producer_data_set.as_ref().map_or(0, Vec::len);
     let groups = producers.max(heartbeat.consumer_data_set.as_ref().map_or(0, Vec::len));

@@ -13,22 +13,22 @@ use serde_json::{Value, json};
 
 pub(crate) use self::attempts::Attempts;
 use self::attempts::Request;
-use super::bodies::{Locks, Queue, parse};
+use super::bodies::{Locks, Queue};
 use crate::frontend::remoting::{Call, Leader, Result};
 use crate::service::data::{LockRequest, MemberId};
 
 /// How long a lock may take for the clients that wait for 1 s.
-const PATIENCE: Duration = Duration::from_millis(850);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(850);
 /// The field with which a node asks the leader whether an earlier request still holds its locks.
 const CONFIRM: &str = "confirmOnly";
 
 /// Starts a lock request on the node that has the connection.
 pub(crate) fn start(call: Call, attempts: &Attempts, link: &Link) -> BoxFuture<'static, Result<Frame>> {
     let (service, link) = (Arc::clone(call.service()), link.clone());
-    let patience = matches!(call.request.language, "JAVA" | "GO" | "CPP").then_some(PATIENCE);
+    let respond_within = matches!(call.request.language, "JAVA" | "GO" | "CPP").then_some(RESPONSE_TIMEOUT);
     let (body, request) = (call.request.body.clone(), call.request.clone());
     let ask_to_retry = move || {
-        if let Ok(Locks { consumer_group, .. }) = parse(&request) {
+        if let Ok(Locks { consumer_group, .. }) = request.bounded_json() {
             link.notify(
                 Frame::request(request::NOTIFY_CONSUMER_IDS_CHANGED).with("consumerGroup", consumer_group),
             );
@@ -41,7 +41,7 @@ pub(crate) fn start(call: Call, attempts: &Attempts, link: &Link) -> BoxFuture<'
     let header_bytes = call.request.fields.iter().map(|(name, value)| name.len() + value.len()).sum();
     let lock = Box::pin(async move { call.on_leader().await });
     let (response, task) =
-        attempts.start(Request { body, header_bytes, lock, confirm }, patience, ask_to_retry);
+        attempts.start(Request { body, header_bytes, lock, confirm }, respond_within, ask_to_retry);
     if let Some(task) = task {
         service.tasks.spawn("lock queues", OnError::Log, task);
     }
@@ -54,7 +54,7 @@ fn is_grant(response: &Frame) -> bool {
 
 /// Returns the request for the queues that can belong to this broker group, and those queues as the client sent them.
 fn decode(call: &Call) -> Result<(LockRequest, Vec<Queue>)> {
-    let Locks { consumer_group: group, client_id, mq_set } = parse(&call.request)?;
+    let Locks { consumer_group: group, client_id, mq_set } = call.request.bounded_json()?;
     let mut sent = mq_set.unwrap_or_default();
     sent.retain(|queue| queue.broker_name == call.broker_group() && queue.queue_id >= 0);
     let queues = sent.iter().map(|queue| (queue.topic.clone(), queue.queue_id.cast_unsigned())).collect();

@@ -76,11 +76,11 @@ fn pending() -> Result<Frame> {
 
 impl Attempts {
     /// Returns the response to a lock request, and the task that produces it, if any. The task calls `on_late` after a
-    /// `locking` that has taken longer than `patience`.
+    /// `locking` that has taken longer than `respond_within`.
     pub(super) fn start(
         &self,
         Request { body, header_bytes, lock: locking, confirm }: Request,
-        patience: Option<Duration>,
+        respond_within: Option<Duration>,
         on_late: impl FnOnce() + Send + 'static,
     ) -> (Response, Option<BoxFuture<'static, ()>>) {
         let mut attempts = self.list.lock();
@@ -96,7 +96,7 @@ impl Attempts {
                 true
             }
             State::Granted(_) if attempt.started.elapsed() >= CLAIM_WITHIN => false,
-            // The locks of one rebalance are handed over together. After taking some, Java would wait for its heartbeats.
+            // The locks of one rebalance are returned together. After taking some, Java would wait for its heartbeats.
             State::Granted(_)
                 if attempt.body == body
                     && first_late.is_some_and(|late| late < attempt.started + REBALANCE) =>
@@ -123,11 +123,12 @@ impl Attempts {
         let attempt = Arc::new(Attempt { body, started: Instant::now(), state, ended, _budget: budget });
         attempts.push(Arc::clone(&attempt));
         // A rebalance locks one queue after another. Without the wait, they share a commit.
-        let patience = patience.map_or(Duration::MAX, |wait| first_late.map_or(wait, |_| Duration::ZERO));
+        let respond_within =
+            respond_within.map_or(Duration::MAX, |wait| first_late.map_or(wait, |_| Duration::ZERO));
         let (respond, response) = oneshot::channel();
         let task = async move {
             let (_ends, mut locking) = (attempt.ended.drop_guard_ref(), pin!(locking));
-            if let Ok(result) = timeout(patience, &mut locking).await {
+            if let Ok(result) = timeout(respond_within, &mut locking).await {
                 *attempt.state.lock() = State::Ended;
                 let _ = respond.send(result);
                 return;
@@ -160,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(850);
+    const RESPONSE_TIMEOUT: Duration = Duration::from_millis(850);
     const COMMIT: Duration = Duration::from_millis(1_500);
 
     struct Client {
@@ -184,7 +185,7 @@ mod tests {
             let on_late = move || notices.add_permits(1);
             let (lock, confirm) = (locking.boxed(), ready(Ok(Frame::ok())).boxed());
             let request = Request { body: queue.into(), header_bytes: 0, lock, confirm };
-            let (response, task) = self.attempts.start(request, Some(PATIENCE), on_late);
+            let (response, task) = self.attempts.start(request, Some(RESPONSE_TIMEOUT), on_late);
             if let Some(task) = task {
                 mq_runtime::tasks::spawn("lock queues", task);
             }
@@ -212,7 +213,7 @@ mod tests {
         assert!(started.elapsed() < Duration::from_secs(3));
         assert!(!client.lock("0", COMMIT).await, "a renewal needs a commit of its own");
         client.notified(1).await;
-        assert!(client.lock("4", PATIENCE / 2).await);
+        assert!(client.lock("4", RESPONSE_TIMEOUT / 2).await);
         assert_eq!(client.notices.available_permits(), 0);
     }
 
