@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Installs a peer and its driver into RaftMQ's cache, unless they are there, and prints the directory.
-#   install.sh nats|kafka|rocketmq|previous
+#   install.sh nats|kafka|rocketmq|rocketmq-proxy|grpc|previous
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/build-env.sh
 
-readonly PREVIOUS=b51986c
+readonly PREVIOUS=0eff6656
 peer=${1:-}
+inputs=("bench/$peer"/*)
+if [ "$peer" = grpc ]; then inputs+=(bench/rocketmq/ApplicationDriver.java); fi
 
 need() {
   for program in "$@"; do
@@ -15,19 +17,18 @@ need() {
   done
 }
 
-copy_jars() {
-  need mvn java
+# Copies the jars to lib, and compiles the driver, if there is one, to classes.
+install_java() {
+  local input sources=()
+  need mvn java javac
   mvn -q -B -f "bench/$peer/pom.xml" org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies \
     -DincludeScope=runtime "-DoutputDirectory=$1/lib"
-}
-
-install_rocketmq() { copy_jars "$1"; }
-
-install_kafka() {
-  need javac
-  copy_jars "$1"
+  for input in "${inputs[@]}"; do
+    if [[ $input == *.java ]]; then sources+=("$input"); fi
+  done
+  [ ${#sources[@]} -gt 0 ] || return 0
   # The path and classfile warnings are about the libraries' manifests and annotations.
-  javac -Xlint:all,-path,-classfile -Werror -proc:none -cp "$1/lib/*" -d "$1/classes" bench/kafka/KafkaDriver.java
+  javac -Xlint:all,-path,-classfile -Werror -proc:none -cp "$1/lib/*" -d "$1/classes" "${sources[@]}"
 }
 
 install_nats() {
@@ -54,20 +55,20 @@ build_previous() {
 
 case $peer in
   previous) build_previous ;;
-  nats | kafka | rocketmq)
+  nats | kafka | rocketmq | rocketmq-proxy | grpc)
     # Named after its inputs, so that checkouts with different sources can share the cache.
-    directory=$RAFTMQ_CACHE/bench/$peer-$(cat "bench/$peer"/* | sha256sum | cut -c1-16)
+    directory=$RAFTMQ_CACHE/bench/$peer-$(cat "${inputs[@]}" | sha256sum | cut -c1-16)
     mkdir -p "$RAFTMQ_CACHE/bench"
     (
       flock --wait 900 9
       if [ ! -d "$directory" ]; then
         echo "installing $peer"
         rm -rf "$directory.new"
-        "install_$peer" "$directory.new"
+        if [ "$peer" = nats ]; then install_nats "$directory.new"; else install_java "$directory.new"; fi
         mv "$directory.new" "$directory"
       fi
     ) 9>"$RAFTMQ_CACHE/bench/$peer.lock" >&2
     echo "$directory"
     ;;
-  *) echo "error: unknown peer '$peer'; usage: install.sh nats|kafka|rocketmq|previous" >&2; exit 2 ;;
+  *) echo "error: unknown peer '$peer'; usage: install.sh nats|kafka|rocketmq|rocketmq-proxy|grpc|previous" >&2; exit 2 ;;
 esac
