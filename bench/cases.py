@@ -1,25 +1,30 @@
 """The cases that are measured, and the targets that are computed from them."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 SYSTEMS = {
     "raftmq": "RaftMQ",
     "raftmq-secure": "RaftMQ secure",
-    "previous": "RaftMQ b51986c",
+    "previous": "previous release",
     "bare": "bare log",
     "nats": "NATS",
     "rocketmq-safe": "RocketMQ safe",
     "rocketmq-shipped": "RocketMQ as shipped",
+    "rocketmq-proxy": "RocketMQ with proxy",
     "kafka": "Kafka",
 }
 FSYNCING = ("nats", "rocketmq-safe", "kafka")
 BOTH_MODES = ("raftmq", "raftmq-secure")
+BOTH_RELEASES = ("raftmq", "previous")
+ALL_RAFTMQ = (*BOTH_MODES, "previous")
 SENDING_PEERS = ("bare", *FSYNCING)
 GROWTH_LIMIT = 1.5
 SECURE_LIMIT = 0.8
 
 Options = dict[str, int | str]
+# The Java application on one of RocketMQ's two clients, or each system's own load generator.
+Client = Literal["remoting", "grpc", "own"]
 
 
 @dataclass(frozen=True)
@@ -30,11 +35,18 @@ class Case:
     # A subcommand of the drivers, or "idle".
     workload: str
     options: Options = field(default_factory=dict)
-    # The figure that the plot shows.
+    # The figure that the plot shows, and that is compared with the previous release.
     metric: str = "rate"
     # A growth case gets a new cluster; the others of a round share one.
     growth: bool = False
     broker_groups: int = 1
+    client: Client = "own"
+    # The default of --duration.
+    duration_s: float = 3
+    # A factor on --warm-up.
+    warm_up_factor: float = 1
+    # The case that must run directly before this one.
+    follows: str | None = None
 
 
 @dataclass(frozen=True)
@@ -53,16 +65,29 @@ class Target:
 
 def send(in_flight: int) -> Case:
     metric = "p50_ms" if in_flight == 1 else "rate"
-    return Case(f"send-{in_flight}", f"{in_flight:,} in flight", (*BOTH_MODES, *SENDING_PEERS), "send", {"in-flight": in_flight}, metric)
+    return Case(f"send-{in_flight}", f"{in_flight:,} in flight", (*ALL_RAFTMQ, *SENDING_PEERS), "send", {"in-flight": in_flight}, metric)
 
 
 def growth(name: str, title: str, workload: str, options: Options, broker_groups: int = 1) -> Case:
-    return Case(f"growth-{name}", title, ("raftmq",), workload, options, "server_cpu_us", True, broker_groups)
+    return Case(f"growth-{name}", title, BOTH_RELEASES, workload, options, "server_cpu_us", True, broker_groups)
 
 
+def application(name: str, title: str, systems: tuple[str, ...], broker_groups: int = 1, client: Client = "remoting") -> Case:
+    return Case(name, f"{title}, 64 threads", systems, "application", {"in-flight": 64}, broker_groups=broker_groups, client=client, duration_s=10)
+
+
+def peak_then_paced(name: str, title: str, systems: tuple[str, ...], broker_groups: int) -> list[Case]:
+    peak = application(name, title, systems, broker_groups)
+    paced = replace(peak, options={"in-flight": 16, "rate": 1000}, metric="p99_ms")
+    first = replace(paced, name=f"{name}-after-peak", title=f"{title}, 1,000/s after the peak", warm_up_factor=0, follows=name)
+    return [peak, first, replace(paced, name=f"{name}-1000", title=f"{title}, 1,000/s", warm_up_factor=5, follows=first.name)]
+
+
+TOPICS = [growth(f"topics-{n}", f"{n:,} topic{'s' * (n > 1)}", "send", {"in-flight": 128, "topics": n}) for n in (1, 100, 1000)]
 # The usual size of each dimension, and the large one.
 GROWTH = [
-    [growth(f"topics-{n}", f"{n:,} topics", "send", {"in-flight": 128, "topics": n}) for n in (100, 1000)],
+    TOPICS[:2],
+    TOPICS[1:],
     [growth(f"groups-{n}", f"{n} consumer groups", "drain", {"messages": 2000, "groups": n}) for n in (10, 100)],
     [growth(f"connections-{n}", f"{n} connections", "send", {"protocol": "grpc", "in-flight": 500, "connections": n}) for n in (50, 500)],
     [growth(f"backlog-{n}", f"{n} GiB backlog", "drain", {"messages": 100_000, "backlog": round(n * 2**20)}) for n in (0.1, 1)],
@@ -70,18 +95,22 @@ GROWTH = [
     [growth(f"transactions-{n}", f"{n:,} transactions/s", "transact", {"rate": n}) for n in (100, 1000)],
 ]
 
-# In the order of a round. 16 KiB comes late, because a process keeps the memory that it needed for those messages.
+# In the order of a round, as are a case's systems. An application starts on RocketMQ, so that both JVMs warm up together.
+# 16 KiB comes late, because a process keeps the memory that it needed for those messages.
 CASES = [
+    *peak_then_paced("application", "Java application", ("rocketmq-shipped", *BOTH_RELEASES, "rocketmq-safe"), 1),
+    *peak_then_paced("application-3-groups", "Java application, 3 broker groups", BOTH_RELEASES, 3),
+    application("java-grpc", "Java gRPC client", ("rocketmq-proxy", *BOTH_RELEASES), client="grpc"),
     *(send(in_flight) for in_flight in (1, 16, 128, 1024)),
-    Case("open-loop", "open loop at 2,000 messages/s", ("raftmq", *SENDING_PEERS), "send", {"rate": 2000}, "p99_ms"),
-    Case("classic", "classic protocol, 128 in flight", (*BOTH_MODES, "rocketmq-shipped"), "send", {"protocol": "remoting", "in-flight": 128}),
-    Case("grpc-send", "gRPC, one message per call", (*BOTH_MODES, "previous"), "send", {"protocol": "grpc", "in-flight": 128}),
-    Case("grpc-ack", "gRPC, one ack per call", (*BOTH_MODES, "previous"), "drain", {"protocol": "grpc", "in-flight": 512, "messages": 40_000}),
-    Case("drain", "one consumer drains and acks 40,000", (*BOTH_MODES, "nats"), "drain", {"messages": 40_000}),
-    Case("end-to-end", "end to end at 500 messages/s", ("raftmq", "nats"), "end-to-end", {"rate": 500}, "p50_ms"),
-    Case("send-16k", "16 KiB, 128 in flight", (*BOTH_MODES, *SENDING_PEERS), "send", {"in-flight": 128, "size": 16_384}),
-    Case("idle", "idle", ("raftmq", "nats"), "idle", metric="broker_cpu_percent"),
-    *(case for pair in GROWTH for case in pair),
+    Case("open-loop", "open loop at 2,000 messages/s", (*BOTH_RELEASES, *SENDING_PEERS), "send", {"rate": 2000}, "p99_ms"),
+    Case("classic", "classic protocol, 128 in flight", (*ALL_RAFTMQ, "rocketmq-shipped"), "send", {"protocol": "remoting", "in-flight": 128}),
+    Case("grpc-send", "gRPC, one message per call", ALL_RAFTMQ, "send", {"protocol": "grpc", "in-flight": 128}),
+    Case("grpc-ack", "gRPC, one ack per call", ALL_RAFTMQ, "drain", {"protocol": "grpc", "in-flight": 512, "messages": 40_000}),
+    Case("drain", "one consumer drains and acks 40,000", (*ALL_RAFTMQ, "nats"), "drain", {"messages": 40_000}),
+    Case("end-to-end", "end to end at 500 messages/s", (*BOTH_RELEASES, "nats"), "end-to-end", {"rate": 500}, "p50_ms"),
+    Case("send-16k", "16 KiB, 128 in flight", (*ALL_RAFTMQ, *SENDING_PEERS), "send", {"in-flight": 128, "size": 16_384}),
+    Case("idle", "idle", (*BOTH_RELEASES, "nats"), "idle", metric="broker_cpu_percent"),
+    *{case.name: case for pair in GROWTH for case in pair}.values(),
 ]
 BY_NAME = {case.name: case for case in CASES}
 
@@ -91,18 +120,31 @@ def versus(name: str, bound: Literal["min", "max"], limit: float, *systems: str)
     return Target(case.title, name, case.metric, bound, limit, tuple((name, system) for system in systems))
 
 
+def against(name: str, bound: Literal["min", "max"], limit: float, other_case: str, system: str = "raftmq") -> Target:
+    return replace(versus(name, bound, limit), references=((other_case, system),))
+
+
 TARGETS = [
+    versus("application", "min", 1.2, "rocketmq-shipped"),
+    versus("application", "min", 3, "rocketmq-safe"),
+    replace(versus("application", "max", 0.65, "rocketmq-shipped"), metric="broker_cpu_us"),
+    against("application-3-groups", "min", 0.75, "application"),
+    versus("application-1000", "max", 1.5, "rocketmq-shipped"),
+    against("application-3-groups-1000", "max", 2, "application-1000", "rocketmq-shipped"),
+    against("application-after-peak", "max", 2, "application-1000"),
+    versus("java-grpc", "min", 1.5, "rocketmq-proxy"),
     versus("send-1", "max", 0.7, "nats"),
-    *(target for n in (16, 128, 1024) for target in (versus(f"send-{n}", "min", 2, *FSYNCING), versus(f"send-{n}", "min", 0.5, "bare"))),
+    versus("send-1", "max", 1.6, "bare"),
+    *(target for n, limit in ((16, 2), (128, 2.5), (1024, 2))
+      for target in (versus(f"send-{n}", "min", limit, *FSYNCING), versus(f"send-{n}", "min", 0.5, "bare"))),
     versus("send-16k", "min", 0.45, "bare"),
     versus("classic", "min", 1.2, "rocketmq-shipped"),
-    versus("grpc-send", "min", 2, "previous"),
-    versus("grpc-ack", "min", 2, "previous"),
     versus("drain", "min", 1.2, "nats"),
     versus("end-to-end", "max", 1, "nats"),
     Target("1,024 in flight", "send-1024", "broker_rss_mb", "max", 130),
     versus("idle", "max", 0.5),
-    *(Target(large.title, large.name, large.metric, "max", GROWTH_LIMIT, ((usual.name, "raftmq"),)) for usual, large in GROWTH),
+    *(against(large.name, "max", GROWTH_LIMIT, usual.name) for usual, large in GROWTH),
     *(Target(f"secure: {case.title}", case.name, "rate", "min", SECURE_LIMIT, ((case.name, "raftmq"),), "raftmq-secure")
       for case in CASES if "raftmq-secure" in case.systems),
 ]
+NO_SLOWER_THAN_PREVIOUS = [versus(case.name, "min" if case.metric == "rate" else "max", 1, "previous") for case in CASES]

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Tests the report and lints the Go and Java drivers. It runs no benchmark; clippy, ruff and nextest cover the rest.
+# Tests the harness and lints the Go and Java drivers. It runs no benchmark; clippy, ruff and nextest cover the rest.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
-python3 -B -m unittest -q test_report
+python3 -B -m unittest discover -q
 unformatted=$(gofmt -l nats)
 [ -z "$unformatted" ] || { echo "error: run gofmt on $unformatted" >&2; exit 1; }
 CGO_ENABLED=0 go vet -C nats -mod=readonly .
-# Compiles the driver with all warnings as errors.
-./install.sh kafka >/dev/null
+# Compiles the drivers with all warnings as errors.
+for peer in kafka rocketmq grpc; do ./install.sh "$peer" >/dev/null; done

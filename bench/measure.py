@@ -19,7 +19,7 @@ class Usage:
     def __init__(self, cluster: Cluster, clients: list[int]) -> None:
         self.cluster, self.clients = cluster, clients
         self.start, self.machine = time.monotonic(), machine_cpu_seconds()
-        self.before = {pid: cpu_seconds(pid) for pid in (*cluster.brokers, *cluster.name_servers, *clients)}
+        self.before = {pid: cpu_seconds(pid) for pid in (*cluster.brokers, *cluster.name_servers, *cluster.proxies, *clients)}
         for pid in cluster.brokers:
             reset_peak_rss(pid)
 
@@ -28,6 +28,7 @@ class Usage:
         seconds, client = time.monotonic() - self.start, sum(used[pid] for pid in self.clients)
         return {
             "server_cpu_s": sum(used.values()) - client,
+            "broker_cpu_s": sum(used[pid] for pid in self.cluster.brokers),
             "client_cpu_s": client,
             "broker_cpu_percent": 100 * max(used[pid] for pid in self.cluster.brokers) / seconds,
             "other_cpu_percent": 100 * max(0, machine_cpu_seconds() - self.machine - sum(used.values())) / seconds,
@@ -64,9 +65,3 @@ def measure(cluster: Cluster, case: Case, warm_up_s: float, duration_s: float) -
         used = usage.finish()
         result: Sample = json.loads(driver.read_line(SILENCE_MAX_S))
         return used | result
-
-
-def warm_up(cluster: Cluster, seconds: float) -> None:
-    """Load a JVM peer for `seconds`, with each of its warm-up's numbers in flight."""
-    for in_flight in cluster.warm_up_in_flight if seconds else ():
-        measure(cluster, Case("warm-up", "warm-up", (), "send", {"in-flight": in_flight}), 0, seconds / len(cluster.warm_up_in_flight))

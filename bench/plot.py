@@ -5,7 +5,7 @@ from html import escape
 from cases import BOTH_MODES, CASES, GROWTH, SYSTEMS
 from report import METRICS, Sample, Spread, by_round, number, spread
 
-COLUMNS, PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, MARGIN = 2, 470, 150, 240, 20, 16
+COLUMNS, PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, MARGIN = 2, 520, 150, 280, 20, 16
 OURS, THEIRS = "#1f6fb2", "#a9b1ba"
 
 # A label, a colour and the figure.
@@ -18,7 +18,7 @@ def panels(samples: list[Sample]) -> list[tuple[str, str, list[Bar]]]:
         return [(label, OURS if system in BOTH_MODES else THEIRS, value) for label, case, system in rows
                 if (value := spread(by_round(samples, case, system, metric).values()))]
 
-    charts = [(case.title, case.metric, [(SYSTEMS[system], case.name, system) for system in case.systems]) for case in CASES if not case.growth]
+    charts = [(case.title, case.metric, [(SYSTEMS[system], case.name, system) for system in SYSTEMS]) for case in CASES if not case.growth]
     charts += [(f"growth to {pair[1].title}", pair[0].metric, [(case.title, case.name, "raftmq") for case in pair]) for pair in GROWTH]
     return [(title, metric, found) for title, metric, rows in charts if (found := bars(metric, rows))]
 

@@ -11,7 +11,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import TypeVar
 
+T = TypeVar("T")
 Command = Sequence[str | Path]
 START_TIMEOUT_S = 120
 
@@ -61,12 +63,14 @@ def run(*command: str | Path, check: bool = True, env: dict[str, str] | None = N
     return done.stdout
 
 
-def wait_until(what: str, condition: Callable[[], bool]) -> None:
+def wait_until(what: str, condition: Callable[[], T], interval_s: float = 0.1) -> T:
+    """Return the first true result of `condition`."""
     deadline = time.monotonic() + START_TIMEOUT_S
-    while not condition():
+    while not (result := condition()):
         if time.monotonic() > deadline:
             raise BenchError(f"waited {START_TIMEOUT_S} s for {what}")
-        time.sleep(0.1)
+        time.sleep(interval_s)
+    return result
 
 
 def free_ports(count: int) -> range:
@@ -141,3 +145,13 @@ def peak_rss_bytes(pid: int) -> int:
     if not found:
         raise BenchError(f"server process {pid} has exited")
     return int(rest.split()[0]) * 1024
+
+
+def disk_read_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/io").read_text().partition("\nread_bytes:")[2].split()[0])
+
+
+def age_seconds(pid: int) -> float:
+    """Return the time since a process started, to 10 ms."""
+    ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")

@@ -1,19 +1,23 @@
 """Turns samples into medians, verdicts and Markdown tables."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-from cases import BY_NAME, CASES, SYSTEMS, TARGETS, Target
+from cases import BY_NAME, CASES, NO_SLOWER_THAN_PREVIOUS, SYSTEMS, TARGETS, Target
 
 # A driver's result, the resource usage, and the keys "case", "system" and "round".
 Sample = dict[str, Any]
+# The result of warmup.until_steady, and the keys "system" and "client".
+WarmUp = dict[str, Any]
+CLIENTS = {"remoting": "Java application", "grpc": "Java gRPC client", "own": "load generator"}
 METRICS = {
     "rate": "messages/s",
     "p50_ms": "p50 ms",
     "p99_ms": "p99 ms",
     "server_cpu_us": "server CPU µs/message",
+    "broker_cpu_us": "broker CPU µs/message",
     "client_cpu_us": "client CPU µs/message",
     "broker_cpu_percent": "broker CPU % of a core",
     "broker_rss_mb": "peak broker RSS MB",
@@ -55,7 +59,8 @@ def figure(sample: Sample, metric: str) -> float | None:
     if metric == "rate":
         return sample["messages"] / sample["seconds"] if sample["case"] != "idle" else None
     if metric.endswith("_cpu_us"):
-        return sample[metric.removesuffix("us") + "s"] * 1e6 / sample["messages"] if sample["messages"] else None
+        seconds = sample.get(metric.removesuffix("us") + "s")
+        return seconds * 1e6 / sample["messages"] if seconds is not None and sample["messages"] else None
     return sample.get(metric)
 
 
@@ -94,8 +99,8 @@ def judge(samples: list[Sample], target: Target) -> Verdict:
     return Verdict(target, value, name, spread(theirs.values()), ratio, result)
 
 
-def verdicts(samples: list[Sample]) -> list[Verdict]:
-    return [judge(samples, target) for target in TARGETS]
+def verdicts(samples: list[Sample], targets: Sequence[Target] = TARGETS) -> list[Verdict]:
+    return [judge(samples, target) for target in targets]
 
 
 def table(heading: list[str], rows: Iterable[Iterable[object]]) -> str:
@@ -103,14 +108,14 @@ def table(heading: list[str], rows: Iterable[Iterable[object]]) -> str:
     return "\n".join([lines[0], "|" + "---|" * len(heading), *lines[1:]])
 
 
-def target_table(samples: list[Sample]) -> str:
+def target_table(samples: list[Sample], targets: Sequence[Target] = TARGETS) -> str:
     def row(verdict: Verdict) -> list[object]:
         target = verdict.target
         limit = f"{'≥' if target.bound == 'min' else '≤'} {target.limit:g}{' ×' if target.references else ''}"
         reference = verdict.reference and f"{verdict.reference}: {verdict.reference_value}"
         return [target.title, METRICS[target.metric], verdict.value, reference, verdict.ratio, limit, verdict.result]
 
-    rows = [row(verdict) for verdict in verdicts(samples) if select(samples, verdict.target.case, verdict.target.system)]
+    rows = [row(verdict) for verdict in verdicts(samples, targets) if select(samples, verdict.target.case, verdict.target.system)]
     return table(["Case", "Figure", "RaftMQ", "Reference", "Ratio", "Target", "Result"], rows)
 
 
@@ -125,11 +130,27 @@ def detail_table(samples: list[Sample]) -> str:
     return table(["Case", "System", *METRICS.values(), "errors"], rows)
 
 
-def markdown(run: dict[str, Any], samples: list[Sample]) -> str:
-    about = "\n".join(f"- {name}: {value}" for name, value in run.items())
+def warm_up_table(warm_ups: Sequence[WarmUp]) -> str:
+    rows = [[SYSTEMS[warm_up["system"]], CLIENTS[warm_up["client"]], number(warm_up["seconds"]), "yes" if warm_up["steady"] else "no",
+             "; ".join(map(number, warm_up["rates"]))] for warm_up in warm_ups]
+    return table(["System", "Load", "Seconds", "Steady", "Messages/s of each window"], rows)
+
+
+def summary(samples: list[Sample], warm_ups: Sequence[WarmUp]) -> str:
+    sections = ["## Targets", target_table(samples)]
+    if any(sample["system"] == "previous" for sample in samples):
+        sections += ["## Against the previous release", target_table(samples, NO_SLOWER_THAN_PREVIOUS)]
+    return "\n\n".join(sections + (["## JVM warm-up", warm_up_table(warm_ups)] if warm_ups else []))
+
+
+def facts(run: dict[str, Any]) -> str:
+    return "\n".join(f"- {name}: {value}" for name, value in run.items())
+
+
+def markdown(run: dict[str, Any], samples: list[Sample], warm_ups: Sequence[WarmUp] = ()) -> str:
     errors = [f"- {s['case']}, {SYSTEMS[s['system']]}, round {s['round']}: {s['errors']:,}, first `{s['error']}`" for s in samples if s["errors"]]
-    sections = ["# Benchmark results", about, "Medians of the rounds, with their range in parentheses.",
-                "## Targets", target_table(samples), "## All figures", detail_table(samples)]
+    sections = ["# Benchmark results", facts(run), "Medians of the rounds, with their range in parentheses.",
+                summary(samples, warm_ups), "## All figures", detail_table(samples)]
     return "\n\n".join(sections + (["## Errors", "\n".join(errors)] if errors else [])) + "\n"
 
 
@@ -137,4 +158,4 @@ def progress(sample: Sample) -> str:
     metrics = dict.fromkeys([BY_NAME[sample["case"]].metric, "rate", "p50_ms", "server_cpu_us", "client_cpu_us"])
     figures = [f"{METRICS[metric]} {number(value)}" for metric in metrics if (value := figure(sample, metric)) is not None]
     errors = [f"{sample['errors']:,} errors: {sample['error']}"] if sample["errors"] else []
-    return f"round {sample['round']}  {sample['system']:16} {sample['case']:24} {', '.join(figures + errors)}"
+    return f"round {sample['round']}  {sample['system']:16} {sample['case']:31} {', '.join(figures + errors)}"

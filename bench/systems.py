@@ -1,6 +1,7 @@
 """Starts a three-node cluster of each system, and the driver that loads it."""
 
 import json
+import re
 import secrets
 import shlex
 import subprocess
@@ -8,6 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from cases import Options
@@ -18,6 +20,9 @@ HOST = "127.0.0.1"
 NODES = (0, 1, 2)
 # Every node has a change of users or rules within this time.
 ACL_PROPAGATION_S = 5
+# The default of `mqadmin updateTopic` for each broker group, in RaftMQ and in RocketMQ.
+QUEUES = "8"
+DAY_MS = 86_400_000
 
 
 @dataclass
@@ -27,11 +32,16 @@ class Cluster:
     drive: Callable[[ExitStack, list[str]], Child]
     options: Options
     name_servers: list[int] = field(default_factory=list)
-    # Seconds of load until the JVMs have compiled their hot paths, on two cores.
-    jvm_warm_up_s: float = 0
+    proxies: list[int] = field(default_factory=list)
+    # For the Java application.
+    create_topic: Callable[[str], object] | None = None
+    grpc_address: str = ""
+    # The servers' JVMs. They are warmed up once, and frozen with SIGSTOP between their turns.
+    jvms: list[int] = field(default_factory=list)
+    warm_up_floor_s: float = 0
     warm_up_in_flight: tuple[int, ...] = ()
-    # Whether the cluster recovers from SIGSTOP, and so can stay warm between rounds.
-    freezable: bool = False
+    # Waits until the cluster has recovered from a freeze.
+    await_recovery: Callable[[], None] = lambda: None
     # Connections with 1 MiB or more in flight. Otherwise every system is fastest with one.
     bulk_connections: int = 1
 
@@ -45,6 +55,8 @@ class Site:
     installed: Path
     mqbench: Path
     broker_groups: int
+    # KEY=VALUE for RaftMQ's brokers.
+    settings: tuple[str, ...] = ()
 
     def start(self, name: str, command: Command, env: dict[str, str] | None = None) -> Child:
         return Child(self.stack, command, self.directory / f"{name}.log", env=env)
@@ -58,12 +70,21 @@ class Site:
         return path
 
 
-def install(system: str) -> Path:
-    peer = system.partition("-")[0]
+def install(name: str) -> Path:
+    peer = name.removesuffix("-safe").removesuffix("-shipped")
     done = subprocess.run([ROOT / "bench" / "install.sh", peer], stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode != 0:
         raise BenchError(f"cannot install {peer}")
     return Path(done.stdout.strip())
+
+
+def resident(driver: Child) -> Callable[[ExitStack, list[str]], Child]:
+    """Return the `drive` of a driver that keeps running and reads a line of arguments for each run."""
+    def drive(_stack: ExitStack, arguments: list[str]) -> Child:
+        driver.write_line(" ".join(arguments))
+        return driver
+
+    return drive
 
 
 def create_user(site: Site, mqadmin: Command, admin: dict[str, str]) -> dict[str, str]:
@@ -77,14 +98,18 @@ def create_user(site: Site, mqadmin: Command, admin: dict[str, str]) -> dict[str
     return {"MQBENCH_ACCESS_KEY": user, "MQBENCH_SECRET_KEY": secret, "MQBENCH_TLS_CA": admin["MQADMIN_TLS_CA"]}
 
 
-def raftmq(site: Site, *, secure: bool = False) -> Cluster:
-    def script(*arguments: str | Path, check: bool = True) -> str:
-        return run("bash", ROOT / "deploy" / "cluster.sh", *arguments, "--dir", site.directory / "cluster", check=check)
+def cluster_script(directory: Path, *arguments: str | Path, check: bool = True) -> str:
+    return run("bash", ROOT / "deploy" / "cluster.sh", *arguments, "--dir", directory / "cluster", check=check)
 
+
+def raftmq(site: Site, *, secure: bool = False) -> Cluster:
+    script = partial(cluster_script, site.directory)
     site.stack.callback(script, "down", check=False)
     site.stack.callback(script, "kill", "all", check=False)
-    script("up", "--bin", site.installed, "--port-base", "auto", "--groups", str(site.broker_groups), *(["--secure"] if secure else []))
-    name_servers = dict(line.split("=", 1) for line in script("endpoints").splitlines())["NAMES"]
+    options = [word for setting in site.settings for word in ("--set", setting)] + (["--secure"] if secure else [])
+    script("up", "--bin", site.installed, "--port-base", "auto", "--groups", str(site.broker_groups), *options)
+    endpoints = dict(line.split("=", 1) for line in script("endpoints").splitlines())
+    name_servers = endpoints["NAMES"]
     mqadmin = (site.installed / "mqadmin", "--namesrv", name_servers)
     exports = shlex.split((site.directory / "cluster" / "security" / "admin.env").read_text(), comments=True) if secure else []
     admin = dict(word.split("=", 1) for word in exports if word != "export")
@@ -101,7 +126,9 @@ def raftmq(site: Site, *, secure: bool = False) -> Cluster:
 
     wait_until("a leader of each broker group on its own node", leaders_are_spread)
     pids = {node["node"]: node["pid"] for node in json.loads(script("status", "--json", check=False))["nodes"]}
-    return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES])
+    return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES],
+                   create_topic=lambda topic: run(*mqadmin, "updateTopic", "-t", topic, "-r", QUEUES, "-w", QUEUES, env=admin),
+                   grpc_address=endpoints["CLIENTS"])
 
 
 def bare(site: Site) -> Cluster:
@@ -156,27 +183,50 @@ def kafka(site: Site) -> Cluster:
     for broker in brokers:
         broker.await_log("Kafka Server started")
     driver = Child(site.stack, [*java, "-Xms512m", "-Xmx512m", "KafkaDriver"], site.directory / "driver.log", driver=True)
-
-    def drive(_stack: ExitStack, arguments: list[str]) -> Child:
-        driver.write_line(" ".join(arguments))
-        return driver
-
+    pids = [broker.pid for broker in brokers]
     # A JVM compiles a method after a number of calls, and Kafka makes the most calls with small batches.
-    return Cluster([broker.pid for broker in brokers], drive, {"address": ",".join(clients)},
-                   jvm_warm_up_s=100, warm_up_in_flight=(1024, 16, 1, 16, 1, 128), freezable=True, bulk_connections=4)
+    return Cluster(pids, resident(driver), {"address": ",".join(clients)},
+                   jvms=pids, warm_up_floor_s=100, warm_up_in_flight=(1024, 1, 16), bulk_connections=4)
 
 
-def rocketmq(site: Site, durability: dict[str, object]) -> Cluster:
-    def start(name: str, heap: list[str], main: str, settings: dict[str, object]) -> Child:
+def rocketmq(site: Site, durability: dict[str, object], *, with_proxy: bool = False) -> Cluster:
+    def launch(name: str, heap: list[str], main: str, *arguments: str | Path) -> Child:
         home = site.directory / name
         home.mkdir()
         opens = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in ("java.nio", "java.lang", "sun.nio.ch", "jdk.internal.misc", "jdk.internal.ref")]
-        config = site.properties(name, {"bindAddress": HOST} | settings)
         java = ["java", *heap, "-XX:+UseG1GC", *opens, f"-Duser.home={home}", f"-Djava.io.tmpdir={home}", "-cp", f"{site.installed}/lib/*"]
-        return site.start(name, [*java, f"org.apache.rocketmq.{main}", "-c", config], {"ROCKETMQ_HOME": str(home)})
+        return site.start(name, [*java, f"org.apache.rocketmq.{main}", *arguments], {"ROCKETMQ_HOME": str(home)})
 
-    # Five ports for each node. A broker also listens two below its port.
-    ports = free_ports(15)
+    def start(name: str, heap: list[str], main: str, settings: dict[str, object]) -> Child:
+        # A freeze must not look like a failure: a new master would have a JVM that has never handled a send.
+        common: dict[str, object] = {
+            "bindAddress": HOST, "serverChannelMaxIdleTimeSeconds": 0, "clientChannelMaxIdleTimeSeconds": 0, "clientCloseSocketIfTimeout": "false",
+            "scanNotActiveBrokerInterval": DAY_MS, "controllerHeartBeatTimeoutMills": DAY_MS, "haHousekeepingInterval": DAY_MS,
+        }
+        return launch(name, heap, main, "-c", site.properties(name, common | settings))
+
+    def mqadmin(*arguments: str) -> str:
+        """Return the output. The exit status is 0 after most failures."""
+        return run("java", "-XX:TieredStopAtLevel=1", f"-Duser.home={site.directory}", f"-Drocketmq.home.dir={site.directory}",
+                   "-cp", f"{site.installed}/lib/*", "org.apache.rocketmq.tools.command.MQAdminStartup", *arguments, "-n", address, check=False)
+
+    def await_replicas() -> None:
+        def in_sync() -> bool:
+            state = dict(re.findall(r"#(\w+)\t(.*)", mqadmin("getSyncStateSet", "-a", f"{HOST}:{controller_ports[0]}", "-b", "broker-a")))
+            if int(state.get("MasterEpoch", 1)) > 1:
+                raise BenchError("RocketMQ has elected another master, which is not warm")
+            return state.get("SyncStateSetNums") == str(len(NODES))
+
+        wait_until("RocketMQ's replicas to be in sync", in_sync)
+
+    def create_topic(topic: str) -> None:
+        # The proxy accepts only topics that have a type.
+        arguments = ("updateTopic", "-c", "DefaultCluster", "-t", topic, "-r", QUEUES, "-w", QUEUES, "-a", "+message.type=NORMAL")
+        wait_until(f"RocketMQ to create the topic {topic}", lambda: "success" in mqadmin(*arguments))
+
+    # Five ports for each node, and two for the proxy. A broker also listens two below its port.
+    *ports, grpc_port, proxy_port = free_ports(17)
+    address = f"{HOST}:{ports[0]}"
     name_ports, controller_ports, replication_ports, broker_ports = ports[0::5], ports[1::5], ports[3::5], ports[4::5]
     name_servers = [start(f"namesrv{i}", ["-Xms128m", "-Xmx512m"], "namesrv.NamesrvStartup", {
         "listenPort": name_ports[i],
@@ -200,9 +250,18 @@ def rocketmq(site: Site, durability: dict[str, object]) -> Cluster:
     } | durability) for i in NODES]
     for broker in brokers:
         broker.await_log("boot success")
-    options: Options = {"address": f"{HOST}:{name_ports[0]}", "protocol": "remoting"}
+    await_replicas()
+    proxies = []
+    if with_proxy:
+        config = site.directory / "proxy.json"
+        config.write_text(json.dumps({"proxyMode": "cluster", "namesrvAddr": address, "grpcServerPort": grpc_port, "remotingListenPort": proxy_port}))
+        proxies.append(launch("proxy", ["-Xms1g", "-Xmx1g"], "proxy.ProxyStartup", "-pc", config))
+        proxies[0].await_log("startup successfully")
+    options: Options = {"address": address, "protocol": "remoting"}
     return Cluster([broker.pid for broker in brokers], site.driver(site.mqbench), options, [server.pid for server in name_servers],
-                   jvm_warm_up_s=40, warm_up_in_flight=(128, 1024, 16, 128), bulk_connections=4)
+                   [proxy.pid for proxy in proxies], create_topic, f"{HOST}:{grpc_port}" if with_proxy else "",
+                   jvms=[server.pid for server in (*name_servers, *brokers, *proxies)], warm_up_floor_s=150,
+                   warm_up_in_flight=(16, 1024, 128), await_recovery=await_replicas, bulk_connections=4)
 
 
 START: dict[str, Callable[[Site], Cluster]] = {
@@ -213,5 +272,6 @@ START: dict[str, Callable[[Site], Cluster]] = {
     "nats": nats,
     "rocketmq-safe": lambda site: rocketmq(site, {"flushDiskType": "SYNC_FLUSH", "allAckInSyncStateSet": "true", "minInSyncReplicas": 2}),
     "rocketmq-shipped": lambda site: rocketmq(site, {}),
+    "rocketmq-proxy": lambda site: rocketmq(site, {}, with_proxy=True),
     "kafka": kafka,
 }

@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 
 import plot
 import report
-from cases import FSYNCING, TARGETS, Target, versus
+from cases import BY_NAME, FSYNCING, NO_SLOWER_THAN_PREVIOUS, TARGETS, Target, versus
 from report import Sample, Spread, judge
 
 
@@ -72,6 +72,33 @@ class Verdicts(unittest.TestCase):
         samples = rounds("send-16", "raftmq", [1]) + peers([0], [0], [0])
         self.assertEqual(judge(samples, TWICE_THE_BEST).result, "not measured")
         self.assertIn("| NATS | 0.00 |", report.detail_table(samples))
+
+    def test_every_target_refers_to_cases_that_run_on_its_systems(self) -> None:
+        for target in (*TARGETS, *NO_SLOWER_THAN_PREVIOUS):
+            for case, system in ((target.case, target.system), *target.references):
+                self.assertIn(system, BY_NAME[case].systems, target)
+
+    def test_broker_cpu_omits_the_other_servers_and_may_be_absent_from_earlier_results(self) -> None:
+        target = next(target for target in TARGETS if target.metric == "broker_cpu_us")
+        theirs = rounds("application", "rocketmq-shipped", [5000], broker_cpu_s=2)
+        verdict = judge(rounds("application", "raftmq", [5000], broker_cpu_s=1) + theirs, target)
+        self.assertEqual((verdict.value, verdict.ratio, verdict.result), (Spread(100, 100, 100), Spread(0.5, 0.5, 0.5), "met"))
+        self.assertEqual(judge(rounds("application", "raftmq", [5000]) + theirs, target).result, "not measured")
+
+    def test_three_broker_groups_are_compared_with_one_group_of_rocketmq(self) -> None:
+        samples = rounds("application-3-groups-1000", "raftmq", [1000], p99_ms=9) + rounds("application-1000", "rocketmq-shipped", [1000], p99_ms=4)
+        self.assertIn("| p99 ms | 9.00 | RocketMQ as shipped: 4.00 | 2.25 | ≤ 2 × | missed |", report.target_table(samples))
+
+    def test_the_previous_release_is_compared_in_the_direction_of_each_figure(self) -> None:
+        ours = rounds("send-16", "raftmq", [200]) + rounds("send-1", "raftmq", [1], p50_ms=2)
+        self.assertNotIn("previous", report.markdown({}, ours))
+        text = report.markdown({}, ours + rounds("send-16", "previous", [100]) + rounds("send-1", "previous", [1], p50_ms=1))
+        self.assertIn("| previous release: 100 | 2.00 | ≥ 1 × | met |", text)
+        self.assertIn("| previous release: 1.00 | 2.00 | ≤ 1 × | missed |", text)
+
+    def test_a_warm_up_that_did_not_become_steady_is_shown(self) -> None:
+        warm_up = {"system": "kafka", "client": "own", "seconds": 361.2, "steady": False, "rates": [900, 1200]}
+        self.assertIn("| Kafka | load generator | 361 | no | 900; 1,200 |", report.markdown({}, [], [warm_up]))
 
 
 class Plot(unittest.TestCase):
