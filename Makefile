@@ -8,7 +8,7 @@ export RUSTC_WRAPPER ?= $(CURDIR)/deploy/rustc-wrapper
 FILE ?= Cargo.lock
 PREFIX ?= /usr/local
 
-.PHONY: help setup setup-build build release programs dist install demo test test-all check fix long matrices bench down
+.PHONY: help setup setup-build build release programs dist install demo test test-all check fix long matrices bench bench-long down
 
 # Link-time optimisation takes minutes per binary.
 test test-all matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
@@ -26,6 +26,7 @@ help:
 	@echo "make long               long-running tests; resumes after an interruption"
 	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
 	@echo "make bench [ARGS=...]   measures RaftMQ beside NATS, RocketMQ and Kafka (options: bench/README.md)"
+	@echo "make bench-long         measures ten minutes of sustained load, and backlogs of 2 and 20 million messages"
 	@echo "make setup              installs the dependencies of 'make test-all', or lists the missing ones"
 	@echo "make down               stops the clusters that 'make demo' or deploy/cluster.sh started here"
 
@@ -81,9 +82,9 @@ long:
 matrices: setup release
 	@bash .ci/job matrices
 
-bench: setup-build
+bench bench-long: setup-build
 	@$(WITH_ENV) cargo build --release --workspace --bins --features mq-bench/mqbench --locked
-	@$(WITH_ENV) exec python3 -B bench/run.py $(ARGS)
+	@$(WITH_ENV) exec python3 -B bench/$(if $(filter bench,$@),run,long_runs).py $(ARGS)
 
 down:
 	@bash deploy/cluster.sh down --dir ./demo-data
