@@ -38,7 +38,7 @@ use crate::commit_log::{CommitLog, Covered};
 use crate::consume_queue::QueueTable;
 use crate::fs::{FileSystem, OpenMode, create_dir_durably, remove_path, write_file};
 use crate::group_files::VoteRecord;
-use crate::state::{State, applied, membership};
+use crate::state::{FrozenState, State, applied, membership};
 use crate::{EntryId, StoreError};
 
 pub(crate) use directory::{checkpoint_dir_name, discard, is_record, record_file, split_at};
@@ -260,10 +260,39 @@ impl StateStore {
         queues: impl Into<Option<&'a QueueTable>>,
         record: CheckpointRecord,
     ) -> Result<Option<PendingCheckpoint>, StoreError> {
+        self.capture_checkpoint(queues, record)?.map(|captured| captured.write(self)).transpose()
+    }
+
+    /// Like [`StateStore::begin_checkpoint`], but leaves all disk I/O to the result if the state can be frozen.
+    #[doc(hidden)]
+    pub fn capture_checkpoint<'a>(
+        &self,
+        queues: impl Into<Option<&'a QueueTable>>,
+        record: CheckpointRecord,
+    ) -> Result<Option<CapturedCheckpoint>, StoreError> {
         let Some(applied) = self.applied()? else { return Ok(None) };
         if self.checkpointed() == Some(applied) {
             return Ok(None);
         }
+        let queues = queues.into().map(QueueTable::ranges).unwrap_or_default();
+        let membership = self.membership()?.unwrap_or_default();
+        let (newest, path) = (CheckpointInfo { applied, record }, self.path_of(applied));
+        let frozen = self.state().freeze()?;
+        if frozen.is_none() {
+            self.write_state(newest, |path| self.state.checkpoint(path))?;
+        }
+        Ok(Some(CapturedCheckpoint {
+            pending: PendingCheckpoint { newest, membership, path, queues },
+            frozen,
+        }))
+    }
+
+    /// Writes and syncs the state and the record in the temporary directory.
+    fn write_state(
+        &self,
+        CheckpointInfo { applied, record }: CheckpointInfo,
+        write: impl FnOnce(&Path) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
         let fs = self.fs.as_ref();
         let path = self.path_of(applied);
         if fs.exists(&path)? {
@@ -275,12 +304,9 @@ impl StateStore {
             fs.remove_dir_all(&tmp)?;
         }
         fs.create_dir_all(&tmp)?;
-        self.state.checkpoint(&tmp.join(STATE))?;
+        write(&tmp.join(STATE))?;
         write_file(fs, &tmp.join(RECORD), OpenMode::CreateNew, &record.encode(applied))?;
-        fs.sync_dir(&tmp)?;
-        let queues = queues.into().map(QueueTable::ranges).unwrap_or_default();
-        let membership = self.membership()?.unwrap_or_default();
-        Ok(Some(PendingCheckpoint { newest: CheckpointInfo { applied, record }, membership, path, queues }))
+        fs.sync_dir(&tmp)
     }
 
     fn path_of(&self, applied: EntryId) -> PathBuf {
@@ -313,6 +339,25 @@ impl StateStore {
         let tmp = with_tmp(path);
         self.fs.rename(path, &tmp)?;
         remove_path(self.fs.as_ref(), &tmp)
+    }
+}
+
+/// A checkpoint whose content is fixed, but may not be written yet.
+#[doc(hidden)]
+#[derive(Debug)]
+#[must_use = "the state may be frozen until `write` is called"]
+pub struct CapturedCheckpoint {
+    pending: PendingCheckpoint,
+    frozen: Option<Box<dyn FrozenState>>,
+}
+
+impl CapturedCheckpoint {
+    /// Makes the state durable. Any thread may call it.
+    pub fn write(self, store: &StateStore) -> Result<PendingCheckpoint, StoreError> {
+        if let Some(frozen) = self.frozen {
+            store.write_state(self.pending.newest, move |path| frozen.checkpoint(path))?;
+        }
+        Ok(self.pending)
     }
 }
 

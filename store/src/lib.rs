@@ -48,3 +48,5 @@ pub use index::{Index, IndexConfig, IndexEntry, IndexKeys, key_hash};
 pub use item::{BodyBuilder, EncodedItem, FrameBody, ItemView, items};
 pub use position::{EntryId, LogIndex, LogOffset, QueueOffset, Term};
 pub use state::{Change, MemoryState, Rows, State, WriteBatch};
+#[doc(hidden)]
+pub use {checkpoint::CapturedCheckpoint, state::FrozenState};

@@ -49,7 +49,7 @@ pub struct BrokerApply {
     retention: RetentionFloor,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Checkpoints {
     policy: CheckpointPolicy,
     running: Option<JoinHandle<Result<(), StoreError>>>,
@@ -171,7 +171,7 @@ fn open_parts(
         _rebuild: rebuild,
         batch: WriteBatch::new(),
         last: None,
-        checkpoints: Checkpoints::default(),
+        checkpoints: Checkpoints { policy: CheckpointPolicy::staggered(&meta.store_id), running: None },
         retention,
     };
     Ok((apply, shared))
@@ -329,17 +329,16 @@ impl BrokerApply {
         }
     }
 
-    /// Captures the state between two applies. A background thread syncs the queues and finalizes the
-    /// checkpoint.
+    /// Captures the state between two applies. A background thread does all disk I/O.
     fn begin_checkpoint(&mut self) -> Result<(), ApplyError> {
         let Some((log_end, chain)) = self.last else { return Ok(()) };
         let record = CheckpointRecord { vote: self.files.vote(), log_end, chain };
         self.checkpoints.policy.begun();
-        if let Some(pending) = self.store.begin_checkpoint(&self.shared.queues, record)? {
+        if let Some(captured) = self.store.capture_checkpoint(&self.shared.queues, record)? {
             let (store, queues) = (Arc::clone(&self.store), self.shared.queues.clone());
             let log = self.shared.log.clone();
             let finish = move || {
-                pending.finish(&store, &queues)?;
+                captured.write(&store)?.finish(&store, &queues)?;
                 if let Some(checkpointed) = store.checkpointed() {
                     log.checkpointed(checkpointed.index);
                 }

@@ -61,14 +61,42 @@ struct Slot {
     item: u32,
 }
 
+/// Slots by the first 8 bytes of the key. On a collision the later key wins. Resizing a single table of a full window
+/// would stall apply.
+#[derive(Debug)]
+struct Slots(Box<[FxHashMap<u64, Slot>; 256]>);
+
+impl Default for Slots {
+    fn default() -> Self {
+        Self(Box::new(std::array::from_fn(|_| FxHashMap::default())))
+    }
+}
+
+impl Slots {
+    fn get(&self, key: &[u8]) -> Option<&Slot> {
+        self.0[usize::from(key[0])].get(&prefix(key))
+    }
+
+    fn insert(&mut self, key: &[u8], slot: Slot) {
+        self.0[usize::from(key[0])].insert(prefix(key), slot);
+    }
+
+    /// Removes the key unless a later send has its slot.
+    fn remove(&mut self, key: &[u8], slot: Slot) {
+        let (table, key) = (&mut self.0[usize::from(key[0])], prefix(key));
+        if table.get(&key) == Some(&slot) {
+            table.remove(&key);
+        }
+    }
+}
+
 /// The window of recent sends.
 #[derive(Debug)]
 pub(crate) struct DedupWindow {
     frames: VecDeque<Frame>,
     /// Sequence number of the first frame.
     first: u64,
-    /// Indexed by the first 8 bytes of the key. On a collision the later key wins.
-    slots: FxHashMap<u64, Slot>,
+    slots: Slots,
     entries: usize,
     max: usize,
     current: Vec<u8>,
@@ -90,7 +118,7 @@ impl DedupWindow {
         let mut loaded = Self {
             frames: VecDeque::new(),
             first: 0,
-            slots: FxHashMap::default(),
+            slots: Slots::default(),
             entries: 0,
             max,
             current: Vec::new(),
@@ -108,7 +136,7 @@ impl DedupWindow {
     fn push(&mut self, frame: Frame) {
         let number = self.first + self.frames.len() as u64;
         for (item, entry) in frame.value[HEAD..].as_chunks::<ENTRY>().0.iter().enumerate() {
-            self.slots.insert(prefix(entry), Slot { frame: number, item: item as u32 });
+            self.slots.insert(entry, Slot { frame: number, item: item as u32 });
         }
         self.entries += frame.entries();
         self.frames.push_back(frame);
@@ -132,17 +160,14 @@ impl DedupWindow {
         }
         self.entries -= frame.entries();
         for (item, entry) in frame.value[HEAD..].as_chunks::<ENTRY>().0.iter().enumerate() {
-            let (key, slot) = (prefix(entry), Slot { frame: number, item: item as u32 });
-            if self.slots.get(&key) == Some(&slot) {
-                self.slots.remove(&key);
-            }
+            self.slots.remove(entry, Slot { frame: number, item: item as u32 });
         }
         batch.delete(DEDUP, &frame.index.to_be_bytes());
     }
 
     /// Returns where the send with this key was stored.
     pub(crate) fn find(&self, key: &SendKey) -> Option<StoredLocation> {
-        let slot = self.slots.get(&prefix(key))?;
+        let slot = self.slots.get(key)?;
         let number = slot.frame - self.first;
         let (entry, store_time, index) = match self.frames.get(usize::try_from(number).ok()?) {
             Some(frame) => {
@@ -172,7 +197,7 @@ impl DedupWindow {
         self.current.extend_from_slice(&location.queue_offset.0.to_be_bytes());
         self.current.extend_from_slice(&location.item_offset.0.to_be_bytes());
         self.current.extend_from_slice(&location.at.item.to_be_bytes());
-        self.slots.insert(prefix(key), slot);
+        self.slots.insert(key, slot);
     }
 
     /// Writes the current frame's sends. Must be called after its items.
@@ -226,11 +251,11 @@ impl DedupWindow {
     }
 
     fn rebuild_slots(&mut self) {
-        self.slots.clear();
+        self.slots = Slots::default();
         let frames = self.frames.iter().map(|frame| frame.value.get(HEAD..).unwrap_or_default());
         for (number, entries) in (self.first..).zip(frames.chain([self.current.as_slice()])) {
             for (item, entry) in entries.as_chunks::<ENTRY>().0.iter().enumerate() {
-                self.slots.insert(prefix(entry), Slot { frame: number, item: item as u32 });
+                self.slots.insert(entry, Slot { frame: number, item: item as u32 });
             }
         }
     }

@@ -29,6 +29,14 @@ impl CheckpointPolicy {
         Self { interval, log_bytes, last: Instant::now(), applied: 0 }
     }
 
+    /// Like the default, but up to a fifth earlier, so that the members of a group do not all load their disks at once.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn staggered(store_id: &str) -> Self {
+        let percent = 100 - crc32c::crc32c(store_id.as_bytes()) % 21;
+        Self::new(INTERVAL * percent / 100, LOG_BYTES * u64::from(percent) / 100)
+    }
+
     /// Records that `bytes` of log were applied.
     pub fn applied(&mut self, bytes: u64) {
         self.applied += bytes;

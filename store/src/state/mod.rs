@@ -26,6 +26,7 @@ pub use rocks::RocksState;
 
 use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 
 use crate::{EntryId, StoreError};
 
@@ -65,8 +66,22 @@ pub trait State: Send + Sync + fmt::Debug {
     /// directory itself. Only the writing thread calls it.
     fn checkpoint(&self, path: &Path) -> Result<(), StoreError>;
 
+    /// Keeps the present state for a checkpoint that another thread writes while this one continues, or returns `None`
+    /// if only [`Self::checkpoint`] is supported. Only the writing thread calls it.
+    #[doc(hidden)]
+    fn freeze(self: Arc<Self>) -> Result<Option<Box<dyn FrozenState>>, StoreError> {
+        Ok(None)
+    }
+
     /// Returns the number of the caller's families, which is also the index of the store's own.
     fn families(&self) -> usize;
+}
+
+/// The result of [`State::freeze`]. Writes may wait until it is dropped.
+#[doc(hidden)]
+pub trait FrozenState: Send + fmt::Debug {
+    /// Like [`State::checkpoint`], for the state as it was frozen.
+    fn checkpoint(&self, path: &Path) -> Result<(), StoreError>;
 }
 
 /// A point-in-time snapshot of a state.

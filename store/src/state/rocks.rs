@@ -2,13 +2,17 @@
 //!
 //! The Raft log serves as the write-ahead log, and is replayed after a crash. A checkpoint flushes all
 //! families atomically.
+//!
+//! Invariant: while the state is frozen, only the changes from before that reach RocksDB. Later ones stay in the cache.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType,
@@ -17,7 +21,7 @@ use rocksdb::{
 };
 
 use super::write_cache::WriteCache;
-use super::{Change, Rows, STATE_FILES, STORE_FAMILY, State, WriteBatch};
+use super::{Change, FrozenState, Rows, STATE_FILES, STORE_FAMILY, State, WriteBatch};
 use crate::StoreError;
 use crate::fs::{FileSystem, OpenMode};
 
@@ -29,8 +33,15 @@ const WRITE_BUFFERS: usize = 16 << 20;
 const WRITE_BUFFER: usize = 2 << 20;
 /// Threads for flush and compaction.
 const BACKGROUND_JOBS: i32 = 2;
+/// Upper bound of the rate at which flushes and compactions write, per second. RocksDB keeps to a twentieth of it unless
+/// it falls behind. At full speed, a compaction takes the CPU and the disk from the log for hundreds of milliseconds.
+const WRITE_RATE_MAX: i64 = 640 << 20;
+/// The length of a burst at that rate.
+const WRITE_PERIOD_MICROS: i64 = 10_000;
 /// A manifest above this is rewritten; it is copied into each checkpoint.
 const MANIFEST_BYTES: usize = 1 << 20;
+/// While the state is frozen, the cache grows to this many times its limit before a write waits.
+const FROZEN_CACHE_FACTOR: usize = 8;
 
 /// A [`State`] in a RocksDB directory.
 pub struct RocksState {
@@ -39,7 +50,74 @@ pub struct RocksState {
     names: Vec<&'static str>,
     db: DB,
     unlogged: WriteOptions,
-    cache: Mutex<WriteCache>,
+    cache: Mutex<Caches>,
+    thawed: Condvar,
+}
+
+/// The changes that are not in RocksDB yet.
+struct Caches {
+    newest: WriteCache,
+    /// The changes from before the last freeze, until they are written.
+    older: Option<Arc<WriteCache>>,
+    is_frozen: bool,
+    /// While frozen: all changes of each family that has been scanned. A scan shares them without holding the lock.
+    ordered: BTreeMap<usize, Arc<Changes>>,
+}
+
+/// `None` deletes the key.
+type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
+impl Caches {
+    fn oldest_first(&self) -> impl DoubleEndedIterator<Item = &WriteCache> {
+        self.older.as_deref().into_iter().chain([&self.newest])
+    }
+
+    fn add(&mut self, batch: &WriteBatch, own_family: usize) {
+        self.newest.add(batch);
+        self.ordered.remove(&own_family);
+        if self.ordered.is_empty() {
+            return;
+        }
+        for change in batch.changes() {
+            let (family, key, value) = match change {
+                Change::Put { family, key, value } => (family, key, Some(value)),
+                Change::Delete { family, key } => (family, key, None),
+            };
+            if let Some(changes) = self.ordered.get_mut(&family) {
+                Arc::make_mut(changes).insert(key.to_vec(), value.map(<[u8]>::to_vec));
+            }
+        }
+    }
+
+    fn ordered(&mut self, family: usize) -> Arc<Changes> {
+        let changes = self.ordered.remove(&family).unwrap_or_else(|| {
+            let mut changes = Changes::new();
+            changes.extend(self.oldest_first().flat_map(|cache| cache.family(family)));
+            Arc::new(changes)
+        });
+        self.ordered.insert(family, Arc::clone(&changes));
+        changes
+    }
+}
+
+#[derive(Debug)]
+struct Frozen(Arc<RocksState>);
+
+impl FrozenState for Frozen {
+    fn checkpoint(&self, path: &Path) -> Result<(), StoreError> {
+        let older = self.0.cache.lock().older.clone();
+        older.as_deref().map_or(Ok(()), |older| self.0.write_rows(older))?;
+        self.0.cache.lock().older = None;
+        self.0.checkpoint_database(path)
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        let mut cache = self.0.cache.lock();
+        (cache.is_frozen, cache.ordered) = (false, BTreeMap::new());
+        self.0.thawed.notify_all();
+    }
 }
 
 impl Drop for RocksState {
@@ -88,8 +166,13 @@ impl RocksState {
     fn with(fs: Arc<dyn FileSystem>, path: &Path, names: Vec<&'static str>, db: DB) -> Self {
         let mut unlogged = WriteOptions::default();
         unlogged.disable_wal(true);
-        let cache = Mutex::new(WriteCache::new(names.len()));
-        Self { fs, path: path.to_path_buf(), names, db, unlogged, cache }
+        let cache = Mutex::new(Caches {
+            newest: WriteCache::new(names.len()),
+            older: None,
+            is_frozen: false,
+            ordered: BTreeMap::new(),
+        });
+        Self { fs, path: path.to_path_buf(), names, db, unlogged, cache, thawed: Condvar::new() }
     }
 
     fn family(&self, family: usize) -> &ColumnFamily {
@@ -100,8 +183,24 @@ impl RocksState {
         state_error(&self.path, error)
     }
 
-    /// Moves the cached changes to RocksDB in one atomic write. After an error they stay cached.
-    fn write_cached(&self, cache: &mut WriteCache) -> Result<(), StoreError> {
+    /// Moves the cached changes to RocksDB, once the state is not frozen. After an error they stay cached.
+    fn write_cached(&self, cache: &mut MutexGuard<'_, Caches>) -> Result<(), StoreError> {
+        self.write_older(cache)?;
+        self.write_rows(&cache.newest)?;
+        cache.newest.take();
+        Ok(())
+    }
+
+    /// Waits until the state is not frozen, and writes the changes that an abandoned checkpoint has left.
+    fn write_older(&self, cache: &mut MutexGuard<'_, Caches>) -> Result<(), StoreError> {
+        self.thawed.wait_while(cache, |cache| cache.is_frozen);
+        cache.older.as_deref().map_or(Ok(()), |older| self.write_rows(older))?;
+        cache.older = None;
+        Ok(())
+    }
+
+    /// Writes the changes atomically.
+    fn write_rows(&self, cache: &WriteCache) -> Result<(), StoreError> {
         let mut rows = rocksdb::WriteBatch::default();
         for change in cache.changes() {
             match change {
@@ -111,17 +210,24 @@ impl RocksState {
         }
         if !rows.is_empty() {
             self.db.write_opt(rows, &self.unlogged).map_err(|error| self.error(&error))?;
-            cache.clear();
         }
         Ok(())
     }
 
-    fn flush(&self) -> Result<(), StoreError> {
-        self.write_cached(&mut self.cache.lock())?;
+    /// Writes a checkpoint of what RocksDB has, without the cached changes.
+    fn checkpoint_database(&self, path: &Path) -> Result<(), StoreError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let families: Vec<&ColumnFamily> = (0..self.names.len()).map(|family| self.family(family)).collect();
-        self.db.flush_cfs_opt(&families, &options).map_err(|error| self.error(&error))
+        self.db.flush_cfs_opt(&families, &options).map_err(|error| self.error(&error))?;
+        Checkpoint::new(&self.db)
+            .and_then(|checkpoint| checkpoint.create_checkpoint(path))
+            .map_err(|error| state_error(path, &error))?;
+        // RocksDB syncs table files when it writes them. The copied ones are small, and a second sync costs nothing.
+        for name in self.fs.read_dir(path)? {
+            self.fs.open(&path.join(name), OpenMode::ReadWrite)?.sync_all()?;
+        }
+        self.fs.sync_dir(path)
     }
 }
 
@@ -134,6 +240,9 @@ fn database_options(create: bool) -> Options {
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_db_write_buffer_size(WRITE_BUFFERS);
     options.set_max_background_jobs(BACKGROUND_JOBS);
+    // RocksDB's default: a compaction goes before a flush once in ten times.
+    let fairness = 10;
+    options.set_auto_tuned_ratelimiter(WRITE_RATE_MAX, WRITE_PERIOD_MICROS, fairness);
     options.set_max_open_files(STATE_FILES.cast_signed());
     options.set_max_file_opening_threads(1);
     options.set_max_manifest_file_size(MANIFEST_BYTES);
@@ -191,42 +300,66 @@ impl Rows for RocksRows<'_> {
         let mut options = ReadOptions::default();
         options.set_snapshot(self.snapshot.as_ref().map_err(Clone::clone)?);
         options.fill_cache(false);
-        self.state.scan_with(options, family, &[], None, visit)
+        self.state.visit(self.state.seek(options, family, &[], None), std::iter::empty(), visit)
     }
 }
 
 impl RocksState {
-    fn scan_with(
+    /// Returns an iterator over `from..to` of RocksDB as it is now.
+    fn seek(
         &self,
         mut options: ReadOptions,
         family: usize,
         from: &[u8],
         to: Option<&[u8]>,
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
-    ) -> Result<(), StoreError> {
-        if to.is_some_and(|to| to <= from) {
-            return Ok(());
-        }
+    ) -> RowIterator<'_> {
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
         }
-        let mut rows: DBRawIteratorWithThreadMode<'_, DB> =
-            self.db.raw_iterator_cf_opt(self.family(family), options);
+        let mut rows = self.db.raw_iterator_cf_opt(self.family(family), options);
         rows.seek(from);
-        while let Some((key, value)) = rows.item() {
-            if !visit(key, value) {
+        rows
+    }
+
+    /// Visits the rows, with the sorted `changes` applied to them.
+    fn visit<'a>(
+        &self,
+        mut rows: RowIterator<'_>,
+        changes: impl Iterator<Item = (&'a Vec<u8>, &'a Option<Vec<u8>>)>,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        let mut changes = changes.peekable();
+        loop {
+            let row = rows.item();
+            if row.is_none() {
+                // Only the status distinguishes corruption from the end of the range.
+                rows.status().map_err(|error| self.error(&error))?;
+            }
+            let change = changes.next_if(|(changed, _)| row.is_none_or(|(key, _)| changed.as_slice() <= key));
+            let (more, is_row_done) = match (change, row) {
+                (Some((key, value)), _) => (
+                    value.as_ref().is_none_or(|value| visit(key, value)),
+                    row.is_some_and(|(stored, _)| stored == key),
+                ),
+                (None, Some((key, value))) => (visit(key, value), true),
+                (None, None) => (false, false),
+            };
+            if !more {
                 return Ok(());
             }
-            rows.next();
+            if is_row_done {
+                rows.next();
+            }
         }
-        // Only the status distinguishes corruption from the end of the range.
-        rows.status().map_err(|error| self.error(&error))
     }
 }
 
+type RowIterator<'a> = DBRawIteratorWithThreadMode<'a, DB>;
+
 impl State for RocksState {
     fn get(&self, family: usize, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        if let Some(cached) = self.cache.lock().get(family, key) {
+        if let Some(cached) = self.cache.lock().oldest_first().rev().find_map(|cache| cache.get(family, key))
+        {
             return Ok(cached.map(<[u8]>::to_vec));
         }
         self.db.get_cf(self.family(family), key).map_err(|error| self.error(&error))
@@ -239,12 +372,26 @@ impl State for RocksState {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        let mut cache = self.cache.lock();
-        if cache.has_changes(family) {
-            self.write_cached(&mut cache)?;
+        if to.is_some_and(|to| to <= from) {
+            return Ok(());
         }
+        let mut cache = self.cache.lock();
+        if !cache.is_frozen {
+            if cache.oldest_first().any(|cache| cache.has_changes(family)) {
+                self.write_cached(&mut cache)?;
+            }
+            drop(cache);
+            return self.visit(
+                self.seek(ReadOptions::default(), family, from, to),
+                std::iter::empty(),
+                visit,
+            );
+        }
+        // RocksDB must not get newer values than `changes` before the iterator exists.
+        let (changes, rows) = (cache.ordered(family), self.seek(ReadOptions::default(), family, from, to));
         drop(cache);
-        self.scan_with(ReadOptions::default(), family, from, to, visit)
+        let range = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
+        self.visit(rows, changes.range::<[u8], _>(range), visit)
     }
 
     fn snapshot(&self, read: &mut dyn FnMut(&dyn Rows)) {
@@ -254,20 +401,25 @@ impl State for RocksState {
 
     fn write(&self, batch: &WriteBatch) -> Result<(), StoreError> {
         let mut cache = self.cache.lock();
-        cache.add(batch);
-        if cache.is_full() { self.write_cached(&mut cache) } else { Ok(()) }
+        cache.add(batch, self.families());
+        if cache.newest.exceeds(if cache.is_frozen { FROZEN_CACHE_FACTOR } else { 1 }) {
+            self.write_cached(&mut cache)
+        } else {
+            Ok(())
+        }
     }
 
     fn checkpoint(&self, path: &Path) -> Result<(), StoreError> {
-        self.flush()?;
-        Checkpoint::new(&self.db)
-            .and_then(|checkpoint| checkpoint.create_checkpoint(path))
-            .map_err(|error| state_error(path, &error))?;
-        // RocksDB syncs table files when it writes them. The copied ones are small, and a second sync costs nothing.
-        for name in self.fs.read_dir(path)? {
-            self.fs.open(&path.join(name), OpenMode::ReadWrite)?.sync_all()?;
-        }
-        self.fs.sync_dir(path)
+        self.write_cached(&mut self.cache.lock())?;
+        self.checkpoint_database(path)
+    }
+
+    fn freeze(self: Arc<Self>) -> Result<Option<Box<dyn FrozenState>>, StoreError> {
+        let mut cache = self.cache.lock();
+        self.write_older(&mut cache)?;
+        (cache.older, cache.is_frozen) = (Some(Arc::new(cache.newest.take())), true);
+        drop(cache);
+        Ok(Some(Box::new(Frozen(self))))
     }
 
     fn families(&self) -> usize {

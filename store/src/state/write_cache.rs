@@ -66,8 +66,15 @@ impl WriteCache {
         !self.families[family].is_empty()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.bytes >= BYTES_MAX || self.families.iter().map(FxHashMap::len).sum::<usize>() >= ROWS_MAX
+    /// Returns whether the cache holds `factor` times its limit.
+    pub(super) fn exceeds(&self, factor: usize) -> bool {
+        self.bytes >= factor * BYTES_MAX
+            || self.families.iter().map(FxHashMap::len).sum::<usize>() >= factor * ROWS_MAX
+    }
+
+    /// Returns the changes of one family, in no particular order.
+    pub(super) fn family(&self, family: usize) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
+        self.families[family].iter().map(|(key, row)| (key.clone(), row.value.clone()))
     }
 
     /// Returns the changes in key order, in which RocksDB inserts them fastest.
@@ -82,8 +89,8 @@ impl WriteCache {
         })
     }
 
-    pub(super) fn clear(&mut self) {
-        *self = Self::new(self.families.len());
+    pub(super) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.families.len()))
     }
 }
 

@@ -17,6 +17,9 @@ enum Step {
     Delete(usize, Vec<u8>),
     Write,
     Checkpoint,
+    Freeze,
+    /// Ends the freeze, with or without its checkpoint.
+    Thaw(bool),
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -30,6 +33,8 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (0..2_usize, key()).prop_map(|(family, key)| Step::Delete(family, key)),
         2 => Just(Step::Write),
         1 => Just(Step::Checkpoint),
+        1 => Just(Step::Freeze),
+        1 => proptest::bool::weighted(0.7).prop_map(Step::Thaw),
     ]
 }
 
@@ -74,7 +79,8 @@ proptest! {
         let dir = tempfile::tempdir().expect("temp dir");
         let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
         let memory = MemoryState::new(fs.clone(), FAMILIES);
-        let rocks = open(&dir.path().join("live"), true);
+        let rocks = Arc::new(open(&dir.path().join("live"), true));
+        let mut frozen = None;
         let (mut batch, mut keys) = (WriteBatch::new(), BTreeSet::new());
         for (number, step) in steps.iter().enumerate() {
             match step {
@@ -93,6 +99,23 @@ proptest! {
                         assert_eq!(rocks.get(family, key).expect("get"), memory.get(family, key).expect("get"));
                     }
                     batch.clear();
+                    if frozen.is_some() {
+                        assert_same(&memory, &*rocks, &from, &to);
+                    }
+                }
+                Step::Freeze | Step::Checkpoint if frozen.is_some() => {}
+                Step::Freeze => {
+                    let path = dir.path().join(number.to_string());
+                    memory.checkpoint(&path.join("memory")).expect("checkpoint");
+                    frozen = Some((Arc::clone(&rocks).freeze().expect("freeze").expect("supported"), path));
+                }
+                Step::Thaw(writes) => {
+                    if let Some((frozen, path)) = frozen.take().filter(|_| *writes) {
+                        frozen.checkpoint(&path.join("rocks")).expect("checkpoint");
+                        let copy = MemoryState::load(fs.clone(), FAMILIES, &path.join("memory")).expect("load");
+                        assert_same(&copy, &open(&path.join("rocks"), false), &from, &to);
+                        assert_same(&memory, &*rocks, &from, &to);
+                    }
                 }
                 Step::Checkpoint => {
                     let path = dir.path().join(number.to_string());
@@ -103,7 +126,7 @@ proptest! {
                 }
             }
         }
-        assert_same(&memory, &rocks, &from, &to);
+        assert_same(&memory, &*rocks, &from, &to);
     }
 }
 
@@ -125,6 +148,27 @@ fn checkpoint_includes_memtables_but_no_later_writes() {
     assert_eq!(kept.get(0, b"key").expect("get").as_deref(), Some(&b"value"[..]));
     assert_eq!(applied(&kept).expect("applied"), Some(EntryId::new(2, 9)));
     assert_eq!(membership(&kept).expect("membership").as_deref(), Some(&b"members"[..]));
+}
+
+#[test]
+fn writes_beyond_the_cache_of_a_frozen_state_miss_its_checkpoint() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (rocks, kept) = (Arc::new(open(&dir.path().join("live"), true)), dir.path().join("kept"));
+    let write = |number: u8| {
+        let mut batch = WriteBatch::new();
+        batch.put(0, &[number], &vec![number; 1 << 20]);
+        rocks.write(&batch).expect("write");
+    };
+    write(0);
+    let frozen = Arc::clone(&rocks).freeze().expect("freeze").expect("supported");
+    (1..4).for_each(write);
+    std::thread::scope(|scope| {
+        scope.spawn(|| (4..16).for_each(write));
+        frozen.checkpoint(&kept).expect("checkpoint");
+        drop(frozen);
+    });
+    assert_eq!(rows(&open(&kept, false), 0, &[], None, usize::MAX).len(), 1);
+    assert_eq!(rows(&*rocks, 0, &[], None, usize::MAX).len(), 16);
 }
 
 #[test]
