@@ -146,21 +146,41 @@ struct JsonHeader {
 }
 
 /// A JSON scalar as text. Some clients write numbers and booleans without quotes.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Scalar {
-    Text(String),
-    Number(serde_json::Number),
-    Boolean(bool),
+struct Scalar(String);
+
+impl<'de> Deserialize<'de> for Scalar {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ScalarVisitor).map(Self)
+    }
 }
 
-impl Scalar {
-    fn into_text(self) -> String {
-        match self {
-            Self::Text(text) => text,
-            Self::Number(number) => number.to_string(),
-            Self::Boolean(value) => value.to_string(),
-        }
+struct ScalarVisitor;
+
+impl Visitor<'_> for ScalarVisitor {
+    type Value = String;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("a string, a number or a boolean")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<String, E> {
+        Ok(text.to_owned())
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<String, E> {
+        Ok(value.to_string())
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Result<String, E> {
+        Ok(number.to_string())
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<String, E> {
+        Ok(number.to_string())
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<String, E> {
+        Ok(serde_json::Value::from(number).to_string())
     }
 }
 
@@ -182,7 +202,7 @@ impl<'de> Visitor<'de> for Fields {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
         while let Some((key, value)) = map.next_entry::<String, Option<Scalar>>()? {
-            self.0.extend(value.map(|value| (key, value.into_text())));
+            self.0.extend(value.map(|value| (key, value.0)));
             check("the number of header fields", self.0.len(), FIELDS_MAX).map_err(A::Error::custom)?;
         }
         Ok(self)
@@ -197,7 +217,7 @@ fn invalid_header(error: impl ToString) -> CodecError {
 fn decode_json(header: &[u8]) -> Result<Frame, CodecError> {
     let header: JsonHeader = serde_json::from_slice(header).map_err(invalid_header)?;
     let flag = header.flag.unwrap_or(0);
-    let name = header.language.map(Scalar::into_text).unwrap_or_default();
+    let name = header.language.map(|name| name.0).unwrap_or_default();
     Ok(Frame {
         language: language(name.parse().unwrap_or_else(|_| language_number(&name))),
         version: header.version.unwrap_or(0),
@@ -226,7 +246,10 @@ fn encode_json(frame: &Frame, flag: i32) -> Result<Vec<u8>, CodecError> {
     let &Frame { code, language, version, opaque, .. } = frame;
     let header =
         Header { code, language, version, opaque, flag, remark: &frame.remark, ext_fields: &frame.fields };
-    serde_json::to_vec(&header).map_err(invalid_header)
+    // Enough for the response to a send or a pull.
+    let mut out = Vec::with_capacity(384);
+    serde_json::to_writer(&mut out, &header).map_err(invalid_header)?;
+    Ok(out)
 }
 
 fn take<'a>(buf: &mut &'a [u8], len: usize) -> Result<&'a [u8], CodecError> {

@@ -109,6 +109,7 @@ async fn run_requests<F: Future<Output = Option<Frame>>>(
     mut handler: impl FnMut(Frame) -> F,
 ) -> io::Result<()> {
     let (mut running, mut bytes) = (FuturesUnordered::new(), 0);
+    let mut ended = std::pin::pin!(stop.run_until_cancelled(link.closed()));
     let result = loop {
         let has_room = running.len() < REQUESTS_MAX && bytes < PAUSE_BYTES;
         let next = async {
@@ -116,8 +117,7 @@ async fn run_requests<F: Future<Output = Option<Frame>>>(
             reader.next().await
         };
         tokio::select! {
-            () = stop.cancelled() => break Ok(()),
-            () = link.closed() => break Ok(()),
+            _ = &mut ended => break Ok(()),
             Some(len) = running.next() => bytes -= len,
             received = next, if has_room => match received {
                 Ok(Some(Received { frame, .. })) if frame.is_response => link.complete(frame),

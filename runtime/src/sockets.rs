@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::net::Shutdown;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Sleep;
 
@@ -217,16 +217,21 @@ impl AsyncRead for Connection {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let before = buffer.filled().len();
-        loop {
+        let mut read = None;
+        while read.is_none() {
             ready!(self.stream.poll_read_ready(context))?;
-            match self.stream.try_read_buf(buffer) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                read => {
-                    self.record_read(buffer.filled().len() - before);
-                    return Poll::Ready(read.map(drop));
-                }
-            }
+            let attempt = self.stream.try_io(Interest::READABLE, || {
+                let len = *read.insert(self.stream.try_read_buf(buffer)?);
+                // On Linux a short read has drained the socket. Clearing the readiness saves the read that would show it.
+                let is_drained = cfg!(target_os = "linux") && len > 0 && buffer.remaining() > 0;
+                if is_drained { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            });
+            attempt.or_else(
+                |error| if error.kind() == io::ErrorKind::WouldBlock { Ok(()) } else { Err(error) },
+            )?;
         }
+        self.record_read(buffer.filled().len() - before);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -177,7 +177,7 @@ pub struct ChangedTopics {
 
 /// Joins namespace and name into one key. Neither may contain a NUL.
 pub(crate) fn full_name(namespace: &str, name: &str) -> String {
-    format!("{namespace}\0{name}")
+    [namespace, "\0", name].concat()
 }
 
 impl Catalog {

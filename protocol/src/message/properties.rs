@@ -154,9 +154,11 @@ impl PropertiesBuilder {
 
     /// Appends a property. The caller must not repeat a key.
     pub fn push(&mut self, key: &str, value: &str) -> Result<(), FormatError> {
-        if [key, value].iter().any(|text| text.bytes().any(|byte| byte == KEY_END || byte == VALUE_END)) {
+        if [key, value].iter().any(|text| memchr::memchr2(KEY_END, VALUE_END, text.as_bytes()).is_some()) {
             return Err(FormatError::Separator { key: key.escape_debug().to_string() });
         }
+        // Enough for most messages, which saves the reallocations.
+        self.bytes.reserve(if self.bytes.is_empty() { 256 } else { 0 });
         self.bytes.extend_from_slice(key.as_bytes());
         self.bytes.push(KEY_END);
         self.bytes.extend_from_slice(value.as_bytes());

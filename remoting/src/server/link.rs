@@ -1,13 +1,13 @@
 //! The outgoing side of a connection: responses, and the server's own requests to the client.
 
-use std::collections::HashMap;
-use std::io;
+use std::collections::{HashMap, VecDeque};
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
-use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +23,11 @@ const REQUEST_BACKLOG_MAX: usize = 8 << 20;
 const PENDING_MAX: usize = 1_024;
 /// Every part of a write gets the stall timeout anew.
 const WRITE_BYTES: usize = 256 << 10;
+/// Frames per system call.
+const WRITE_FRAMES: usize = 256;
+
+/// The unwritten frames, each with its share of the budget.
+type Queue = VecDeque<(Bytes, Option<OwnedSemaphorePermit>)>;
 
 /// A handle to a connection. Clones refer to the same one.
 #[derive(Debug, Clone)]
@@ -43,7 +48,7 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    queue: Vec<(Bytes, Option<OwnedSemaphorePermit>)>,
+    queue: Queue,
     last_opaque: i32,
     pending: HashMap<i32, oneshot::Sender<Frame>>,
 }
@@ -117,13 +122,15 @@ impl Link {
             return false;
         }
         self.0.backlog.send_modify(|backlog| *backlog += bytes.len());
-        state.queue.push((bytes, permit));
+        state.queue.push_back((bytes, permit));
         self.0.enqueued.notify_one();
         true
     }
 
     pub(super) async fn backlog_below(&self, limit: usize) {
-        let _ = self.0.backlog.subscribe().wait_for(|backlog| *backlog < limit).await;
+        if *self.0.backlog.borrow() >= limit {
+            let _ = self.0.backlog.subscribe().wait_for(|backlog| *backlog < limit).await;
+        }
     }
 
     pub(super) fn close(&self) {
@@ -139,21 +146,17 @@ impl Link {
     /// Writes the queued frames until `finished` is cancelled and none is left.
     pub(super) async fn write_to(
         &self,
-        output: impl AsyncWrite + Unpin,
+        mut output: impl AsyncWrite + Unpin,
         finished: &CancellationToken,
     ) -> io::Result<()> {
-        let (mut output, limit) = (BufWriter::new(output), self.0.budget.stall_timeout);
+        let limit = self.0.budget.stall_timeout;
         let writing = async {
             loop {
                 let is_last = finished.is_cancelled();
-                let queue = std::mem::take(&mut self.0.state.lock().queue);
-                for (bytes, _permit) in queue {
-                    for part in bytes.chunks(WRITE_BYTES) {
-                        timeout(limit, output.write_all(part)).await??;
-                    }
-                    self.0.backlog.send_modify(|backlog| *backlog -= bytes.len());
+                let mut queue = std::mem::take(&mut self.0.state.lock().queue);
+                while !queue.is_empty() {
+                    timeout(limit, self.write_part(&mut output, &mut queue)).await??;
                 }
-                timeout(limit, output.flush()).await??;
                 if is_last {
                     return Ok(());
                 }
@@ -161,5 +164,27 @@ impl Link {
             }
         };
         self.0.aborted.run_until_cancelled(writing).await.unwrap_or(Ok(()))
+    }
+
+    /// Writes [`WRITE_BYTES`] or more from the front of `queue`, or all of it.
+    async fn write_part(&self, output: &mut (impl AsyncWrite + Unpin), queue: &mut Queue) -> io::Result<()> {
+        let mut total = 0;
+        while total < WRITE_BYTES && !queue.is_empty() {
+            let frames: Vec<_> =
+                queue.iter().take(WRITE_FRAMES).map(|(bytes, _)| IoSlice::new(bytes)).collect();
+            let mut written = output.write_vectored(&frames).await?;
+            if written == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            total += written;
+            self.0.backlog.send_modify(|backlog| *backlog -= written);
+            while let Some((whole, _permit)) = queue.pop_front_if(|(first, _)| first.len() <= written) {
+                written -= whole.len();
+            }
+            if let Some((first, _)) = queue.front_mut() {
+                first.advance(written);
+            }
+        }
+        output.flush().await
     }
 }

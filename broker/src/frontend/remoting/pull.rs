@@ -20,6 +20,8 @@ const FLAG_LITE: u32 = 16;
 
 /// Maximum bytes in a response after inflation, unless its first message alone is larger.
 const INFLATED_BYTES_MAX: usize = 4 << 20;
+/// The usual size of the properties that the broker adds to a message.
+const ADDED_BYTES: usize = 128;
 /// Clients repeat an empty pull at once, so one that finds no leader takes at least this long.
 const NO_LEADER_DELAY: Duration = Duration::from_secs(1);
 
@@ -112,7 +114,8 @@ async fn encode(call: &Call, pull: &RemotingPull, pulled: Pulled) -> Result<Fram
             return Err(Rejection::new(response::SUBSCRIPTION_NOT_EXIST, text).into());
         }
     };
-    let mut body = Vec::new();
+    let mut body =
+        Vec::with_capacity(messages.iter().map(|message| message.record.len() + ADDED_BYTES).sum());
     for delivery in &messages {
         let before = body.len();
         record::encode_readable(delivery, &topic.name, call, &mut body).await?;

@@ -54,9 +54,9 @@ pub(super) async fn encode_within(
         record.body = &body;
     }
     record.topic = topic;
-    let encoded = rewrite(record, delivery, call.store_host(), &call.service().config.cluster);
-    buffer.extend_from_slice(&encoded.map_err(BrokerError::malformed_record)?);
-    Ok(())
+    let cluster = &call.service().config.cluster;
+    Ok(rewrite(record, delivery, call.store_host(), cluster, buffer)
+        .map_err(BrokerError::malformed_record)?)
 }
 
 fn rewrite(
@@ -64,7 +64,8 @@ fn rewrite(
     delivery: &Delivery,
     store_host: SocketAddr,
     cluster: &str,
-) -> Result<Vec<u8>, FormatError> {
+    buffer: &mut Vec<u8>,
+) -> Result<(), FormatError> {
     let mut system_flag = record.system_flag;
     // A half message reaches a queue only through its commit.
     if system_flag & FLAG_TRANSACTION_PREPARED != 0 {
@@ -86,9 +87,15 @@ fn rewrite(
         topic: record.topic,
         properties: &merge_properties(record.properties, &delivery.overlay, cluster)?,
     };
-    let mut encoded = builder.encode()?;
-    fill_positions(&mut encoded, delivery.queue_offset, delivery.physical_offset, delivery.store_time_ms)?;
-    Ok(encoded)
+    let start = buffer.len();
+    buffer.reserve(builder.size());
+    builder.encode_into(buffer)?;
+    fill_positions(
+        &mut buffer[start..],
+        delivery.queue_offset,
+        delivery.physical_offset,
+        delivery.store_time_ms,
+    )
 }
 
 /// Returns the properties that a consumer sees. A reply needs the cluster, and a trace the region.
@@ -153,7 +160,10 @@ mod tests {
 
     fn rewritten(stored: &[u8], delivery: &Delivery) -> Vec<u8> {
         let record = Record { topic: "%RETRY%g", ..Record::parse(stored).expect("valid") };
-        rewrite(record, delivery, "[::1]:10911".parse().expect("an address"), "east").expect("valid")
+        let mut buffer = b"earlier".to_vec();
+        rewrite(record, delivery, "[::1]:10911".parse().expect("an address"), "east", &mut buffer)
+            .expect("valid");
+        buffer.split_off(b"earlier".len())
     }
 
     #[test]

@@ -71,12 +71,17 @@ impl MessageKeys {
 fn key_hashes(body: &bytes::Bytes, flags: u8, topic: Option<u32>) -> Option<Vec<u64>> {
     let message = MessageItem::parse(body, flags).ok()?;
     let record = Record::parse(&message.record).ok()?;
-    let keys = match properties::find(record.properties, name::KEYS) {
-        Some(_) => Properties::parse(record.properties).ok()?.keys(),
-        None => Vec::new(),
-    };
     let topic_id = topic.unwrap_or(message.trailer.topic_id);
-    let mut hashes: Vec<u64> = keys.iter().map(|key| key_hash(topic_id, key)).collect();
+    let mut hashes = Vec::with_capacity(4);
+    if let Some(keys) = properties::find(record.properties, name::KEYS) {
+        if properties::find(record.properties, name::KEY_LENGTHS).is_none() {
+            hashes.extend(keys.split(' ').map(|key| key_hash(topic_id, key)));
+        } else {
+            hashes.extend(
+                Properties::parse(record.properties).ok()?.keys().iter().map(|key| key_hash(topic_id, key)),
+            );
+        }
+    }
     hashes.extend(properties::find(record.properties, name::UNIQ_KEY).map(|id| key_hash(topic_id, id)));
     hashes.sort_unstable();
     hashes.dedup();

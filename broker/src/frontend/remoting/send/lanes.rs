@@ -52,7 +52,8 @@ impl Lanes {
                 tokio::select! {
                     biased;
                     result = &mut receiver => break result,
-                    _turn = lane.turn.lock() => store(&key.0, lane.take()).await,
+                    // Boxed, because most sends never run it.
+                    _turn = lane.turn.lock() => Box::pin(store(&key.0, lane.take())).await,
                 }
             };
             let mut lanes = self.0.lock();
