@@ -3,6 +3,7 @@
 //! The view may be stale, and only decides which node is tried first. A node that is not the leader proposes
 //! nothing and responds with code 50002 and an `x-mq-leader` hint.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_protocol::headers::LeaderHint;
@@ -14,6 +15,8 @@ use crate::core::Core;
 use crate::latency::Latency;
 use crate::outage::Outage;
 
+/// How long topics do not share requests after one was rejected.
+const MIXING_PAUSE: Duration = Duration::from_secs(1);
 /// How long other nodes' hints that point to an unreachable leader are ignored.
 const SUSPECT_DURATION: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -55,6 +58,9 @@ pub(crate) struct BrokerGroup {
     pub(crate) name: String,
     pub(crate) outage: Outage,
     pub(crate) latency: Latency,
+    /// Whether the last response to a send allowed several topics in one request.
+    accepts_mixed: AtomicBool,
+    mixing_paused: Mutex<Option<Instant>>,
     state: Mutex<State>,
     /// Incremented on every leader change.
     changed: watch::Sender<u64>,
@@ -81,9 +87,25 @@ pub(crate) struct LeaderProbe {
 }
 
 impl BrokerGroup {
+    pub(crate) fn accepts_mixed(&self) -> bool {
+        self.accepts_mixed.load(Ordering::Relaxed)
+            && self.mixing_paused.lock().is_none_or(|since| since.elapsed() >= MIXING_PAUSE)
+    }
+
+    /// Keeps topics apart for a while, so that each backs off, and one that is denied affects no other.
+    pub(crate) fn pause_mixing(&self) {
+        *self.mixing_paused.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn set_accepts_mixed(&self, accepts: bool) {
+        self.accepts_mixed.store(accepts, Ordering::Relaxed);
+    }
+
     pub(crate) fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
+            accepts_mixed: AtomicBool::new(false),
+            mixing_paused: Mutex::default(),
             outage: Outage::default(),
             latency: Latency::default(),
             state: Mutex::default(),

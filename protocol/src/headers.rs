@@ -47,6 +47,9 @@ pub const MEMBER: &str = "x-mq-member";
 /// Random non-zero idempotency key of a ChangeInvisibleDuration request: a retry that finds the change
 /// applied returns its handle. Set by native clients, otherwise by the receiving node.
 pub const CALL_KEY: &str = "x-mq-call-key";
+/// In the response to an idempotent send: the broker accepts such a send with messages of several topics.
+#[doc(hidden)]
+pub const MIXED_TOPICS: &str = "x-mq-mixed-topics";
 /// Why a send is *unknown*: [`REASON_BELOW_FLOOR`], [`REASON_OLDER_EPOCH`].
 pub const REASON: &str = "x-mq-reason";
 /// The sequence is below the floor, so its result is no longer retained.

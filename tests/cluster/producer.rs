@@ -20,6 +20,7 @@ use serde_json::json;
 use tokio::sync::watch;
 
 const GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
+const SEVERAL: [&str; 3] = ["one", "two", "three"];
 const QUEUES: usize = 4;
 const DELAY: Duration = Duration::from_secs(4);
 
@@ -131,8 +132,9 @@ fn every_kind_of_send_survives_a_leader_kill() {
     let typed =
         [("delayed", "DELAY"), ("checked", "TRANSACTION"), ("orphaned", "TRANSACTION"), ("jobs", "PRIORITY")];
     let normal = ["batches", "selected", "large", "traced"].map(|topic| (topic, "NORMAL"));
-    create_topics(&cluster, &[typed, normal].concat());
-    let failover = &Failover { cluster: &cluster, unready: 8.into(), killed: watch::Sender::new(false) };
+    let several = SEVERAL.map(|topic| (topic, "NORMAL"));
+    create_topics(&cluster, &[&typed[..], &normal, &several].concat());
+    let failover = &Failover { cluster: &cluster, unready: 9.into(), killed: watch::Sender::new(false) };
     let features = async {
         // A recall must arrive within the delay, so it does not compete with the load of the other features.
         send_and_recall(&cluster).await;
@@ -142,6 +144,7 @@ fn every_kind_of_send_survives_a_leader_kill() {
             checks_after_a_producer_restart(failover),
             priorities(failover),
             batches(failover),
+            several_topics(failover),
             queue_selection(failover),
             compression(failover),
             interceptors(failover),
@@ -277,6 +280,33 @@ async fn batches(failover: &Failover<'_>) {
         (place, (message.message_id(), text(message)))
     });
     assert_eq!(actual.collect::<BTreeMap<_, _>>(), expected);
+}
+
+/// The topics share requests, which also carry a message that the broker rejects.
+async fn several_topics(failover: &Failover<'_>) {
+    let producer = producer(failover.cluster);
+    let send = |number: usize| producer.send(Message::new(SEVERAL[number % 3], number.to_string()));
+    let round = async |round| {
+        let rejected = producer.send(Message::new("delayed", "without a delay"));
+        let (receipts, rejected) =
+            tokio::join!(try_join_all((18 * round..18 * round + 18).map(send)), rejected);
+        assert!(rejected.is_err(), "{rejected:?}");
+        receipts.expect("stored")
+    };
+    let receipts = failover.across(round).await.concat();
+    for topic in SEVERAL {
+        let sent = receipts.iter().enumerate().filter(|(_, receipt)| receipt.topic == topic);
+        let expected: BTreeMap<_, _> = sent
+            .map(|(number, receipt)| {
+                ((receipt.broker_group.as_str(), receipt.queue, receipt.offset), number.to_string())
+            })
+            .collect();
+        let messages = failover.receive(topic, receipts.len() / 3).await;
+        let actual = messages.iter().map(|message| {
+            ((message.broker_group(), Some(message.queue()), message.queue_offset()), text(message))
+        });
+        assert_eq!(actual.collect::<BTreeMap<_, _>>(), expected);
+    }
 }
 
 async fn queue_selection(failover: &Failover<'_>) {

@@ -1,4 +1,4 @@
-//! Queues and batches the messages of one topic for one broker group, limiting the requests in flight.
+//! Queues and batches the messages of one topic, or of all, for one broker group, limiting the requests in flight.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::dispatch::Affinity;
-use super::sender::send_batch;
+use super::sender::{send_batch, send_mixed};
 use super::window::Window;
 use super::{SendReceipt, Shared};
 use crate::broker_group::BrokerGroup;
@@ -27,6 +27,10 @@ const ROTATED_PER_BATCH: usize = 4 * REQUEST_MESSAGES_MAX;
 const PIPELINE_AFTER: Duration = Duration::from_millis(2);
 /// How often a batch yields to the tasks that are still adding messages to it.
 const YIELDS_MAX: usize = 4;
+
+/// The topic of the queue that the unordered messages of all topics share.
+pub(super) static ALL_TOPICS: v2::Resource =
+    v2::Resource { resource_namespace: String::new(), name: String::new() };
 
 /// Resolves the race between the sender task sending a message and its caller timing out.
 #[derive(Debug, Clone, Default)]
@@ -106,6 +110,10 @@ impl PendingSend {
             reply,
             _permit: permit,
         }
+    }
+
+    pub(crate) fn topic(&self) -> &v2::Resource {
+        self.wire.topic.as_ref().unwrap_or(&ALL_TOPICS)
     }
 
     pub(crate) fn messages(&self) -> impl Iterator<Item = &v2::Message> {
@@ -371,7 +379,10 @@ impl Slot {
             let Some(request) = self.queue.next_request() else { break };
             // The producer is dropped only after all callers have stopped waiting.
             if let Some(producer) = self.queue.producer.upgrade() {
-                send_batch(&producer, &self.queue, request).await;
+                match self.queue.topic == ALL_TOPICS {
+                    true => Box::pin(send_mixed(&producer, &self.queue, request)).await,
+                    false => send_batch(&producer, &self.queue, request).await,
+                }
                 batches += 1;
                 if producer.preserve_order
                     && self.queue.state.lock().pending.len() <= batches * ROTATED_PER_BATCH

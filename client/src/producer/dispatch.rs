@@ -8,6 +8,7 @@
 //!   whole, so it finds no later message where it arrives. Any message that would find one fails instead.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Shared;
-use super::batch_queue::{BatchQueue, PendingSend};
+use super::batch_queue::{ALL_TOPICS, BatchQueue, PendingSend};
 use crate::broker_group::BrokerGroup;
 use crate::error::{Cause, NotStored};
 use crate::message::MessageQueue;
@@ -84,7 +85,8 @@ impl Shared {
             if !self.preserve_order {
                 let (group, queue) = choose()?;
                 pending.set_queue(queue);
-                self.batch_queue(topic, group, false).push(pending);
+                let is_mixed = self.has_several_topics(topic) && group.accepts_mixed();
+                self.batch_queue(if is_mixed { &ALL_TOPICS } else { topic }, group, false).push(pending);
                 return Ok(());
             }
         }
@@ -113,6 +115,14 @@ impl Shared {
         pending.set_queue(queue);
         self.batch_queue(topic, &group, true).push(pending);
         Ok(())
+    }
+
+    /// Records the topic of an unordered message, and returns whether there has been another.
+    fn has_several_topics(&self, topic: &v2::Resource) -> bool {
+        if self.first_topic.get_or_init(|| topic.clone()) != topic {
+            self.several_topics.store(true, Ordering::Relaxed);
+        }
+        self.several_topics.load(Ordering::Relaxed)
     }
 
     /// Queues a new message for the queue that its caller selected.

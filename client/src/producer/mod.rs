@@ -11,6 +11,7 @@
 //!
 //! There is no linger timer: an idle producer sends immediately, and a busy one batches while it waits.
 //! Ordered messages use a queue with one request slot, so each batch waits for the previous one.
+//! The unordered messages of several topics share one queue per broker group.
 
 mod batch_queue;
 mod checks;
@@ -23,7 +24,8 @@ mod transaction;
 mod window;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mq_protocol::{names, v2};
@@ -107,6 +109,9 @@ pub(crate) struct Shared {
     queues: Mutex<HashMap<BatchQueueKey, Arc<BatchQueue>>>,
     windows: Mutex<HashMap<String, Arc<Window>>>,
     affinities: Mutex<Affinities>,
+    /// The topic of the first unordered message, and whether a later one had another.
+    first_topic: OnceLock<v2::Resource>,
+    several_topics: AtomicBool,
 }
 
 /// Fair: granted in request order.
@@ -155,7 +160,7 @@ impl ProducerBuilder {
     }
 
     /// Sets the maximum number of concurrent requests per topic and broker group. Defaults to 4; FIFO
-    /// messages always use 1.
+    /// messages always use 1. Unordered messages of several topics share their requests, and this limit.
     #[must_use]
     pub fn requests_in_flight(mut self, count: usize) -> Self {
         self.requests_in_flight = count;
@@ -232,6 +237,8 @@ impl ProducerBuilder {
                 queues: Mutex::default(),
                 windows: Mutex::default(),
                 affinities: Mutex::default(),
+                first_topic: OnceLock::new(),
+                several_topics: AtomicBool::new(false),
             }),
         })
     }

@@ -5,6 +5,8 @@
 //! - Its sequence pins the window's floor until its result is final.
 //! - It is reported as not stored only if every attempt definitely failed.
 
+mod mixed;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use mq_protocol::headers::ProducerSequence;
 use mq_protocol::{headers, v2};
 use tokio::time::Instant;
 
+pub(super) use self::mixed::send_mixed;
 use super::Shared;
 use super::batch_queue::{BatchQueue, PendingSend};
 use crate::error::{Cause, NotStored};
@@ -38,24 +41,14 @@ enum Next {
 
 /// Sends a batch. Messages that do not fit into the window return to the queue.
 pub(crate) async fn send_batch(producer: &Arc<Shared>, queue: &BatchQueue, request: Vec<PendingSend>) {
-    let (needed, wanted) =
-        (request.first().map_or(1, PendingSend::count), request.iter().map(PendingSend::count).sum());
-    let Ok((first, granted)) = tokio::time::timeout(WINDOW_WAIT, queue.window.take(needed, wanted)).await
-    else {
+    let Some((first, granted)) = take_sequences(queue, &request).await else {
         queue.requeue(request);
         if let Some(route) = producer.core.cached_route(&queue.topic, ROUTE_REFRESH_INTERVAL) {
             producer.relocate(queue, &mut VecDeque::new(), &route);
         }
         return;
     };
-    let mut sender = BatchSender {
-        producer,
-        queue,
-        outstanding: VecDeque::with_capacity(granted),
-        abandoned: Vec::new(),
-        request_max: usize::MAX,
-        last_error: Cause::Deadline { after: producer.timeout },
-    };
+    let mut sender = BatchSender::new(producer, queue, VecDeque::with_capacity(granted));
     let started = Instant::now();
     sender.assign_sequences(first, granted, request, started);
     let measured = producer.slow_threshold.is_some() && !sender.outstanding.is_empty();
@@ -63,6 +56,13 @@ pub(crate) async fn send_batch(producer: &Arc<Shared>, queue: &BatchQueue, reque
     if measured {
         queue.group.latency.record(started, Instant::now());
     }
+}
+
+/// Returns the first sequence and the number granted, or `None` if the window stays full.
+async fn take_sequences(queue: &BatchQueue, request: &[PendingSend]) -> Option<(u64, usize)> {
+    let (needed, wanted) =
+        (request.first().map_or(1, PendingSend::count), request.iter().map(PendingSend::count).sum());
+    tokio::time::timeout(WINDOW_WAIT, queue.window.take(needed, wanted)).await.ok()
 }
 
 struct BatchSender<'a> {
@@ -77,7 +77,16 @@ struct BatchSender<'a> {
     last_error: Cause,
 }
 
-impl BatchSender<'_> {
+impl<'a> BatchSender<'a> {
+    fn new(
+        producer: &'a Arc<Shared>,
+        queue: &'a BatchQueue,
+        outstanding: VecDeque<(u64, PendingSend)>,
+    ) -> Self {
+        let last_error = Cause::Deadline { after: producer.timeout };
+        Self { producer, queue, outstanding, abandoned: Vec::new(), request_max: usize::MAX, last_error }
+    }
+
     /// Assigns sequences to the messages whose callers are still waiting.
     fn assign_sequences(&mut self, first: u64, granted: usize, request: Vec<PendingSend>, now: Instant) {
         let (mut messages, mut used) = (request.into_iter().peekable(), 0);
@@ -148,7 +157,7 @@ impl BatchSender<'_> {
         }
     }
 
-    /// Makes one SendMessage request, which the leader stores in one log entry.
+    /// Makes one SendMessage request, of which the leader stores each topic in one log entry.
     async fn attempt(
         &self,
         leader_request: &mut LeaderRequest<'_>,
@@ -164,7 +173,11 @@ impl BatchSender<'_> {
             crate::identity::put(request.metadata_mut(), headers::BROKER_GROUP, &self.queue.group.name);
             async move { client.send_message(request).await }
         };
-        leader_request.attempt(deadline, RetryPolicy::WRITE, rpc).await
+        let attempt = leader_request.attempt(deadline, RetryPolicy::WRITE, rpc).await;
+        if let Attempt::Response(response) = &attempt {
+            self.queue.group.set_accepts_mixed(response.metadata().contains_key(headers::MIXED_TOPICS));
+        }
+        attempt
     }
 
     /// Moves messages to the broker groups that should store them now, and fails the rejected ones that have none.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::mock::{MockCluster, Step, TOPIC};
+use crate::mock::{MockCluster, SendRecord, Step, TOPIC};
 use mq_client::{Message, NotStored, SendError};
 use mq_timing::DEADLINE;
 
@@ -189,4 +189,46 @@ async fn message_that_expires_in_the_queue_is_not_stored() {
     assert!(matches!(second, Err(SendError::NotStored { why: NotStored::Unavailable(_), .. })), "{second:?}");
     producer.send(message("third")).await.expect("stored");
     assert_eq!(mock.log(), ["first", "third"]);
+}
+
+/// Sends one message to each of four topics, and returns the requests that carried them.
+async fn send_to_four_topics(accepts_mixed: bool, script: &[Step]) -> Vec<SendRecord> {
+    let mock = MockCluster::start();
+    mock.state.lock().accepts_mixed = accepts_mixed;
+    let producer = mock.client().producer().timeout(DEADLINE).build().expect("valid settings");
+    let topics = ["a", "b", "c", "d"];
+    for topic in topics {
+        producer.send(Message::new(topic, "first")).await.expect("stored");
+    }
+    mock.state.lock().script.extend(script.iter().cloned());
+    let receipts =
+        futures::future::try_join_all(topics.map(|topic| producer.send(Message::new(topic, topic)))).await;
+    let log = mock.log();
+    assert_eq!(log.len(), 8, "each message is stored once: {log:?}");
+    for receipt in receipts.expect("stored") {
+        assert_eq!(log[usize::try_from(receipt.offset).expect("small")], receipt.topic);
+    }
+    mock.sends().split_off(4)
+}
+
+#[tokio::test]
+async fn topics_share_a_request_only_if_the_broker_accepts_that() {
+    assert_eq!(send_to_four_topics(false, &[]).await.len(), 4);
+    assert_eq!(send_to_four_topics(true, &[]).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_failed_request_of_several_topics_is_retried_by_topic() {
+    for (step, retries, keeps_sequences) in [
+        (Step::StoreAndDisconnect, 4, true),
+        (Step::StoreAndRespond(50_400), 4, true),
+        (Step::Reject(40_300, None), 4, false),
+        (Step::RejectSecond(42_900), 1, false),
+    ] {
+        let sends = send_to_four_topics(true, std::slice::from_ref(&step)).await;
+        assert_eq!((sends[0].bodies.len(), sends.len()), (4, 1 + retries), "{step:?}");
+        for retry in &sends[1..] {
+            assert_eq!(sends[0].sequences().contains(&retry.sequences().start), keeps_sequences, "{step:?}");
+        }
+    }
 }

@@ -8,6 +8,7 @@ mod language;
 mod namespace;
 mod queue_sharing;
 mod route;
+mod send;
 mod streaming;
 mod telemetry;
 
@@ -150,29 +151,7 @@ impl MessagingService for GrpcFrontend {
     }
 
     async fn send_message(&self, request: Request<v2::SendMessageRequest>) -> Reply<v2::SendMessageResponse> {
-        let headers = request.metadata().clone();
-        let (mut call, v2::SendMessageRequest { messages }) = Call::new(request);
-        let ids: Vec<_> = messages
-            .iter()
-            .map(|message| Some(message.system_properties.as_ref()?.message_id.clone()))
-            .collect();
-        let request = decode::send(messages, &headers);
-        let results = call.run(async { self.service.send(&call.cx, request?).await }).await;
-        let (status, statuses) = call.batch_status(&results);
-        let entries =
-            results.unwrap_or_default().into_iter().zip(statuses).zip(ids).map(|((result, status), id)| {
-                let offset = result.as_ref().map_or(0, |sent| sent.queue_offset.map_or(-1, signed));
-                let model::SendResult { recall_handle, transaction_id, .. } = result.unwrap_or_default();
-                v2::SendResultEntry {
-                    status: Some(status),
-                    message_id: id.unwrap_or_default(),
-                    transaction_id,
-                    offset,
-                    recall_handle,
-                }
-            });
-        let response = v2::SendMessageResponse { status: Some(status), entries: entries.collect() };
-        Ok(call.finish(&self.service.metrics, "SendMessage", response))
+        self.send(request).await
     }
 
     async fn recall_message(

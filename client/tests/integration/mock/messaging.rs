@@ -272,7 +272,12 @@ impl MessagingService for Node {
         };
         match rejection {
             Some(code) => Ok(send_response(code, Vec::new())),
-            None => self.scripted(sends).await,
+            None => self.scripted(sends).await.map(|mut response| {
+                if self.state.lock().accepts_mixed {
+                    response.metadata_mut().insert(headers::MIXED_TOPICS, 1.into());
+                }
+                response
+            }),
         }
     }
 

@@ -80,6 +80,8 @@ pub struct State {
     /// The addresses that the members advertise instead of their own.
     pub advertised: Vec<String>,
     pub no_quorum: bool,
+    /// Responses allow several topics in one send.
+    pub accepts_mixed: bool,
     /// Route queries find no topic.
     pub no_routes: bool,
     pub longest_poll: Duration,
