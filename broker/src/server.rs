@@ -18,6 +18,7 @@ use mq_runtime::exit::Exit;
 use mq_runtime::process::StartFailure;
 use mq_runtime::shutdown::Shutdown;
 use mq_runtime::tasks::{OnError, Tasks};
+use mq_runtime::ticks;
 use mq_store::{DataLock, StoreError};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
@@ -403,7 +404,7 @@ impl Services {
         let (service, cluster, stop) = (Arc::clone(&self.service), Arc::clone(cluster), tasks.token());
         tasks.spawn("metrics", OnError::StopProcess, async move {
             let BrokerService { clients, metrics, .. } = &*service;
-            while tokio::time::timeout(METRICS_REFRESH_INTERVAL, stop.cancelled()).await.is_err() {
+            while ticks::until_stopped(METRICS_REFRESH_INTERVAL, &stop).await {
                 metrics.refresh(&cluster.groups, clients);
                 metrics.health.refresh(&cluster.groups, &cluster.routes);
             }

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_runtime::ticks;
 use mq_store::{FileSystem, StoreError};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +70,7 @@ impl Tls {
     pub async fn keep_reloading(self, stop: CancellationToken) {
         let polling = async {
             loop {
-                tokio::time::sleep(RELOAD_INTERVAL).await;
+                ticks::next(RELOAD_INTERVAL).await;
                 let tls = self.clone();
                 if let Err(error) = tokio::task::spawn_blocking(move || tls.reload()).await {
                     tracing::debug!(%error, "failed to check the TLS files");

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use mq_protocol::cluster as wire;
+use mq_runtime::ticks;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
@@ -120,11 +121,11 @@ pub(crate) fn annotate(cx: &Context, health: &Mutex<Health>, view: &mut GroupSta
 /// Probes the peers until the group stops.
 pub(crate) async fn monitor(cx: &Context, health: &Mutex<Health>) {
     let mut probes = FuturesUnordered::new();
-    let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
     while !cx.stopped() {
         tokio::select! {
-            _ = ticks.tick() => {
+            () = &mut tick => {
+                tick.set(ticks::next(TICK));
                 // After a snapshot install, every entry may be purged.
                 if cx.log().and_then(|log| log.last().or(log.purged())).is_none() {
                     continue;

@@ -13,6 +13,8 @@ pub mod host_port;
 pub mod random;
 pub mod shutdown;
 pub mod tasks;
+#[doc(hidden)]
+pub mod ticks;
 
 #[cfg(feature = "completions")]
 pub mod completions;

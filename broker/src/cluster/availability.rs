@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use mq_protocol::cluster::{GroupStatus, MemberStatus};
 use mq_raft::Quorum;
+use mq_runtime::ticks;
 use mq_store::Term;
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::admin;
@@ -106,11 +106,9 @@ impl Availability {
 
     /// Probes the groups until `stop` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut ticks = tokio::time::interval(PROBE_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let rounds = async {
             loop {
-                ticks.tick().await;
+                let next = ticks::next(PROBE_INTERVAL);
                 let mut names = BTreeSet::from_iter(self.routes.broker_groups());
                 names.extend(
                     self.groups.iter().filter(|group| !group.is_retired()).map(|group| group.name.clone()),
@@ -122,6 +120,7 @@ impl Availability {
                 let started = Instant::now();
                 let probes = join_all(names.iter().map(|name| self.probe(name))).await;
                 self.history.write().record(names.into_iter().zip(probes).collect(), started, Instant::now());
+                next.await;
             }
         };
         stop.run_until_cancelled(rounds).await;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use mq_runtime::ticks;
 use tokio_util::sync::CancellationToken;
 
 use super::admin;
@@ -41,7 +42,7 @@ pub(crate) async fn run(
     };
     let rounds = async {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            ticks::next(INTERVAL).await;
             if routes.name_server_error().is_some() {
                 join_all(brokers(&groups, &routes).into_iter().map(&ask)).await;
             }

@@ -12,6 +12,7 @@ use mq_protocol::cluster::kv_client::KvClient;
 use mq_protocol::cluster::{DeleteKvRequest, GetKvRequest, ListKvRequest, PutKvRequest};
 use mq_raft::Quorum;
 use mq_remoting::routes::{GATEWAYS, MEMBER_PORTS, PublishedPort, member_key};
+use mq_runtime::ticks;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::routes::NameServers;
@@ -52,7 +53,7 @@ pub(crate) async fn run_member(
             {
                 (stored, verified) = (wanted, Instant::now());
             }
-            tokio::time::sleep(TICK).await;
+            ticks::next(TICK).await;
         }
     };
     stop.run_until_cancelled(publish).await;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use mq_node::listener::Connection;
 use mq_protocol::cluster::ConfirmDeliveriesRequest;
 use mq_protocol::token::ReceiptHandle;
+use mq_runtime::ticks;
 use parking_lot::Mutex;
 
 use super::BrokerService;
@@ -71,7 +72,7 @@ impl BrokerService {
     pub(crate) async fn confirm_deliveries(self: Arc<Self>) {
         let mut by_group: BTreeMap<String, Unconfirmed> = BTreeMap::new();
         let stopping = self.tasks.token();
-        while tokio::time::timeout(INTERVAL, stopping.cancelled()).await.is_err() {
+        while ticks::until_stopped(INTERVAL, &stopping).await {
             for written in self.deliveries.take_due() {
                 for handle in written.handles.iter().filter_map(|text| ReceiptHandle::decode(text).ok()) {
                     by_group.entry(handle.broker_group.clone()).or_default().push((written.at, handle));

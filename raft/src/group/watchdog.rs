@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mq_runtime::ticks;
 use mq_store::StoreError;
 use tokio::task::JoinHandle;
 
@@ -43,7 +44,7 @@ pub(crate) async fn watch(owner: Arc<dyn Owner>, transport: Arc<Transport>) {
     let mut disconnected = false;
     let mut transfer: Option<JoinHandle<()>> = None;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        ticks::next(POLL_INTERVAL).await;
         let Some(log) = cx.log() else { continue };
         let elapsed = last_poll.elapsed();
         last_poll = Instant::now();

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mq_runtime::ticks;
 use mq_store::commit_log::CommitLog;
 use mq_store::{LogIndex, StateStore, StoreError};
 
@@ -51,7 +52,7 @@ pub(crate) async fn follow(
         }
         tokio::select! {
             changed = floors.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = ticks::next(POLL_INTERVAL) => {}
         }
     }
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use mq_protocol::cluster::ChangeInvisibleCommand;
 use mq_protocol::command;
 use mq_protocol::token::ReceiptHandle;
+use mq_runtime::ticks;
 use mq_store::Term;
 use mq_store::item::EncodedItem;
 use tokio_util::sync::CancellationToken;
@@ -39,7 +40,7 @@ pub(crate) async fn run(
     stopping: CancellationToken,
 ) {
     let mut leading: Option<(Term, Instant)> = None;
-    while tokio::time::timeout(INTERVAL, stopping.cancelled()).await.is_err() {
+    while ticks::until_stopped(INTERVAL, &stopping).await {
         let Ok(open) = group.open() else { continue };
         let term = open.consumer.leader_term();
         open.consumer.prune_pull_state(term.is_ok());

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures::future::{FutureExt as _, join_all};
 use mq_protocol::cluster::GetStatusResponse;
 use mq_raft::{GroupState, GroupStatusView, MemberView};
+use mq_runtime::ticks;
 use mq_store::{LogIndex, LogOffset};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -129,7 +130,7 @@ impl MemberMonitor {
         stop: CancellationToken,
     ) {
         let mut last_transfer: FxHashMap<String, Instant> = FxHashMap::default();
-        while tokio::time::timeout(POLL_INTERVAL, stop.cancelled()).await.is_err() {
+        while ticks::until_stopped(POLL_INTERVAL, &stop).await {
             let statuses: Vec<_> = groups.iter().map(|group| (group, group.raft.status())).collect();
             let mut addresses: FxHashSet<String> = FxHashSet::default();
             for (_, status) in &statuses {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mq_raft::{CapacityCheck, CapacityExceeded};
+use mq_runtime::ticks;
 use tokio_util::sync::CancellationToken;
 
 use self::headroom::Headroom;
@@ -131,7 +132,7 @@ impl DiskMonitor {
     }
 
     pub(crate) async fn run(self: Arc<Self>, data: PathBuf, stop: CancellationToken) {
-        while tokio::time::timeout(self.poll_interval(), stop.cancelled()).await.is_err() {
+        while ticks::until_stopped(self.poll_interval(), &stop).await {
             let (monitor, data) = (Arc::clone(&self), data.clone());
             // A hung file system blocks at most one thread here. The log watchdog handles the hang.
             let measuring = tokio::task::spawn_blocking(move || monitor.measure(&data));

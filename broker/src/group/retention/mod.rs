@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use mq_protocol::cluster::{RetentionCommand, RetentionResult, TimeCommand};
 use mq_protocol::command;
+use mq_runtime::ticks;
 use mq_store::{LogOffset, Term};
 use tokio_util::sync::CancellationToken;
 
@@ -60,7 +61,7 @@ impl Retention {
     pub(crate) async fn run(self: Arc<Self>, group: Arc<BrokerGroup>, stop: CancellationToken) {
         let (mut stored, mut last_pass) = (BTreeMap::new(), Instant::now());
         let mut interval = Duration::from_millis(group.configured_settings().retention.clean_interval_ms);
-        while tokio::time::timeout(interval.min(SETTINGS_POLL_INTERVAL), stop.cancelled()).await.is_err() {
+        while ticks::until_stopped(interval.min(SETTINGS_POLL_INTERVAL), &stop).await {
             let current = group.stored_settings();
             if current != stored {
                 stored = current;
@@ -69,7 +70,7 @@ impl Retention {
                 interval =
                     settings.map_or(interval, |settings| Duration::from_millis(settings.clean_interval_ms));
             }
-            if last_pass.elapsed() < interval {
+            if last_pass.elapsed() + interval.min(SETTINGS_POLL_INTERVAL) / 2 < interval {
                 continue;
             }
             last_pass = Instant::now();

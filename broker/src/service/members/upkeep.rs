@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use mq_protocol::cluster::ConsumerProblem;
+use mq_runtime::ticks;
 use mq_store::Term;
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -114,7 +115,7 @@ async fn remove_members(service: &BrokerService, broker: &BrokerGroup, term: Ter
         if let Err(error) = result {
             tracing::debug!(group = broker.name, %error, "failed to remove consumers");
         }
-        sleep(INTERVAL).await;
+        ticks::next(INTERVAL).await;
     }
 }
 
