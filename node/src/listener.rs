@@ -27,6 +27,8 @@ use tonic::service::Routes;
 
 pub use self::handshake::accept_node;
 pub(crate) use self::handshake::starts_with_tls;
+#[doc(hidden)]
+pub use self::handshake::{NodeProtocol, accept_node_or};
 use self::handshake::{Protocol, handshake};
 use crate::tls::Security;
 

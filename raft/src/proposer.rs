@@ -5,6 +5,9 @@
 //! frames: a frame costs far more CPU time than a message. If a commit is slow, a second frame follows without
 //! waiting for it. Once the in-flight byte limit is reached, full batches wait too, because queued requests can
 //! still be rejected. A frame is proposed only in the term that its requests were made for.
+//!
+//! When the CPUs are the limit, more frames only make each slower. A second frame then follows much later, and the next
+//! one briefly waits for the clients of the last.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +26,9 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::clock::GroupClock;
 use crate::config::{Limits, NodeId, Role};
+use crate::cpu_pressure;
 use crate::error::{Lost, ProposeError};
+use crate::linger::Linger;
 use crate::types::{FrameResponder, FrameResponse, Node, Proposal, Raft, TypeConfig, entry_id};
 use crate::uncommitted::{Admitted, Uncommitted};
 use crate::view::LeaderInfo;
@@ -82,6 +87,8 @@ impl InFlightFrames {
 const PIPELINE_DEPTH: usize = 2;
 /// How long a partial batch waits for the frame before it.
 const PIPELINE_AFTER: Duration = Duration::from_millis(1);
+/// The same when the CPUs are the limit.
+const PIPELINE_AFTER_UNDER_PRESSURE: Duration = Duration::from_millis(20);
 /// During that wait, a smaller batch is unlikely to fill, so further requests do not wake the proposer.
 const LARGE_BATCH_BYTES: usize = 32 << 10;
 
@@ -91,6 +98,7 @@ pub(crate) struct Proposer {
     pub clock: GroupClock,
     pub limits: Limits,
     pub uncommitted: Arc<Uncommitted>,
+    pub linger: Arc<Linger>,
     /// The quorum counts as lost if it has not responded within this time.
     pub lease: Duration,
     /// Largest body of a frame.
@@ -113,7 +121,13 @@ impl Proposer {
                 }
             }
             pacing.wait(&self.raft, &self.log).await;
-            self.fill_batch(&mut queue, &mut requests, &in_flight).await;
+            let under_pressure = cpu_pressure::is_high();
+            let pipeline_after = if under_pressure { PIPELINE_AFTER_UNDER_PRESSURE } else { PIPELINE_AFTER };
+            self.fill_batch(&mut queue, &mut requests, &in_flight, pipeline_after).await;
+            if under_pressure && !queue.is_full(&self.limits) {
+                self.linger.wait().await;
+                queue.fill(&mut requests, &self.limits);
+            }
             if let Some(batch) = queue.take(&self.limits, self.body_limit) {
                 self.propose(batch, &in_flight).await;
             }
@@ -125,18 +139,14 @@ impl Proposer {
         queue: &mut BatchQueue,
         requests: &mut mpsc::Receiver<ProposalRequest>,
         in_flight: &InFlightFrames,
+        pipeline_after: Duration,
     ) {
         let max_delay = tokio::time::sleep(self.max_delay);
-        let pipeline_after = tokio::time::sleep(PIPELINE_AFTER);
+        let pipeline_after = tokio::time::sleep(pipeline_after);
         tokio::pin!(max_delay, pipeline_after);
         let mut depth = 1;
         loop {
-            while !queue.is_full(&self.limits) {
-                match requests.try_recv() {
-                    Ok(request) => queue.push(request),
-                    Err(_) => break,
-                }
-            }
+            queue.fill(requests, &self.limits);
             if self.should_flush(queue, in_flight, depth) {
                 return;
             }
@@ -179,8 +189,9 @@ impl Proposer {
         let bytes = proposal.body.len() as u64;
         in_flight.frames.fetch_add(1, Ordering::AcqRel);
         in_flight.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let completion = in_flight.clone();
+        let (completion, linger) = (in_flight.clone(), self.linger.clone());
         let responder = FrameResponder::new(move |outcome| {
+            linger.completed(waiters.len());
             completion.bytes.fetch_sub(bytes, Ordering::AcqRel);
             completion.frames.fetch_sub(1, Ordering::AcqRel);
             completion.completed.notify_one();
@@ -280,6 +291,15 @@ impl BatchQueue {
         self.bytes += request.bytes;
         self.items += request.items.len();
         self.requests.push_back(request);
+    }
+
+    /// Adds the requests that have arrived, until the batch is full.
+    fn fill(&mut self, requests: &mut mpsc::Receiver<ProposalRequest>, limits: &Limits) {
+        while !self.is_full(limits)
+            && let Ok(request) = requests.try_recv()
+        {
+            self.push(request);
+        }
     }
 
     fn pop(&mut self) -> Option<ProposalRequest> {

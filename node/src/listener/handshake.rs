@@ -78,14 +78,44 @@ pub async fn accept_node(
     peer: SocketAddr,
     tls: &NodeTls,
 ) -> Option<Box<dyn Io>> {
+    expect_preface(&[], secure_node(stream, peer, tls).await?).await
+}
+
+/// The protocol of a connection from another node.
+#[doc(hidden)]
+pub enum NodeProtocol {
+    /// The stream starts with the preface.
+    Http2(Box<dyn Io>),
+    /// The stream starts after the caller's own preface.
+    Other(Box<dyn Io>),
+}
+
+/// Like [`accept_node`], but also accepts `preface`, whose first byte must differ from that of HTTP/2 and of TLS.
+#[doc(hidden)]
+pub async fn accept_node_or(
+    stream: sockets::Connection,
+    peer: SocketAddr,
+    tls: &NodeTls,
+    preface: &[u8],
+) -> Option<NodeProtocol> {
+    let mut stream = secure_node(stream, peer, tls).await?;
+    let first = [stream.read_u8().await.ok()?];
+    match preface.strip_prefix(&first) {
+        Some(rest) => read_expected(&mut stream, rest).await.then_some(NodeProtocol::Other(stream)),
+        None => expect_preface(&first, stream).await.map(NodeProtocol::Http2),
+    }
+}
+
+/// Returns the stream after the TLS handshake, if the peer starts one.
+async fn secure_node(stream: sockets::Connection, peer: SocketAddr, tls: &NodeTls) -> Option<Box<dyn Io>> {
     if starts_with_tls(&stream).await? {
         let started = read_client_hello(stream, NodeTls::READ_BUFFER_BYTES).await?;
-        expect_preface(&[], tls.accept(started, peer).await?).await
+        Some(Box::new(tls.accept(started, peer).await?))
     } else if tls.mode() == NodeTlsMode::Required {
         tls.warn_rejected(peer, "it uses plaintext, but node_tls.mode is `required`");
         None
     } else {
-        expect_preface(&[], stream).await
+        Some(Box::new(stream))
     }
 }
 
@@ -132,11 +162,15 @@ fn prepend(consumed: &'static [u8], stream: impl Io + 'static) -> Box<dyn Io> {
 
 /// Consumes the HTTP/2 preface. Returns false as soon as the input differs from it.
 pub(super) async fn read_preface(stream: &mut (impl AsyncRead + Unpin)) -> bool {
-    let mut buffer = [0; HTTP2_PREFACE.len()];
+    read_expected(stream, HTTP2_PREFACE).await
+}
+
+async fn read_expected(stream: &mut (impl AsyncRead + Unpin), expected: &[u8]) -> bool {
+    let mut buffer = vec![0; expected.len()];
     let mut len = 0;
     while len < buffer.len() {
         match stream.read(&mut buffer[len..]).await {
-            Ok(read @ 1..) if HTTP2_PREFACE.starts_with(&buffer[..len + read]) => len += read,
+            Ok(read @ 1..) if expected.starts_with(&buffer[..len + read]) => len += read,
             _ => return false,
         }
     }

@@ -133,6 +133,22 @@ impl NodeTls {
         }))
     }
 
+    /// Opens a byte stream to another node, for a protocol other than gRPC.
+    #[doc(hidden)]
+    pub async fn connect(
+        &self,
+        address: &str,
+        connect_timeout: Duration,
+        watch: &DnsWatch,
+    ) -> io::Result<Box<dyn Io>> {
+        let Some(enabled) = self.enabled.as_ref().filter(|_| self.mode >= NodeTlsMode::Preferred) else {
+            let stream = connect_tcp(address, connect_timeout).await?;
+            return Ok(Box::new(watch.attach(stream.peer_addr().ok(), stream)));
+        };
+        let stream = enabled.connect(address, connect_timeout, &self.warnings).await?;
+        Ok(Box::new(watch.attach(stream.get_ref().0.get_ref().peer_addr().ok(), stream)))
+    }
+
     /// Returns whether a TLS server name asks for the node configuration.
     pub(crate) fn is_node_name(&self, server_name: Option<&str>) -> bool {
         let names = self.enabled.as_ref().zip(server_name);

@@ -224,7 +224,8 @@ async fn hold_stream(endpoint: &Endpoint, member: NodeId, address: &str) -> Resu
     let request = wire::HoldRequest { header: Some(endpoint.local.header(member)) };
     let opened = async {
         endpoint.faults.wait_for_link(member).await;
-        let mut control = endpoint.peers.get(address)?.control();
+        let peer = endpoint.peers.get(address)?;
+        let mut control = peer.control();
         let mut events = control.hold(request).await.map_err(|e| e.to_string())?.into_inner();
         let first =
             events.message().await.map_err(|e| e.to_string())?.ok_or("the stream ended immediately")?;
@@ -232,6 +233,9 @@ async fn hold_stream(endpoint: &Endpoint, member: NodeId, address: &str) -> Resu
             .local
             .check_response(first.header.as_ref(), member, Uuid::Equal)
             .map_err(|e| e.to_string())?;
+        // Opens the links before this member leads.
+        peer.heartbeat_link();
+        peer.append_link();
         Ok::<_, String>(events)
     };
     let mut events = tokio::time::timeout(OPEN_TIMEOUT, opened)

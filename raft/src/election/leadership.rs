@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mq_runtime::ticks;
 use mq_store::Term;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -117,12 +118,18 @@ async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTr
 ///
 /// openraft uses its own heartbeat interval as the response timeout, so with its timer a leader loses its lease on any link
 /// whose round trip exceeds the interval.
-pub(crate) async fn send_heartbeats(
-    raft: Raft,
-    mut leadership: watch::Receiver<Leadership>,
-    interval: Duration,
-) {
-    while leadership.wait_for(|now| now.me).await.is_ok() && raft.trigger().heartbeat().await.is_ok() {
-        tokio::time::sleep(interval).await;
+pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
+    let mut server = raft.server_metrics();
+    loop {
+        let leads = server.borrow_and_update().state == ServerState::Leader;
+        // A leader's ticks would only wake the thread.
+        raft.runtime_config().tick(!leads);
+        if leads && raft.trigger().heartbeat().await.is_err() {
+            return;
+        }
+        tokio::select! {
+            () = ticks::next(interval), if leads => {}
+            changed = server.changed() => if changed.is_err() { return },
+        }
     }
 }

@@ -62,6 +62,7 @@ impl RaftGroup {
             }
             mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
         })?;
+        self.inner.linger.arrived();
         self.outcome(&running, &claim, outcome, deadline).await
     }
 

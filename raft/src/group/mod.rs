@@ -31,6 +31,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{ReadError, StartError, TransferError};
 use crate::fatal::FatalCell;
 use crate::health::{self, Health};
+use crate::linger::Linger;
 use crate::membership::peers_file;
 use crate::network::local::Local;
 use crate::server::transport::Transport;
@@ -69,6 +70,7 @@ pub(crate) struct Inner {
     retention: RetentionFloor,
     make_apply: MakeApply,
     uncommitted: Arc<Uncommitted>,
+    linger: Arc<Linger>,
     /// Serializes start, restart in place and stop.
     lifecycle: tokio::sync::Mutex<()>,
     health: Mutex<Health>,
@@ -158,6 +160,7 @@ impl RaftGroup {
         crate::recovery::first_start::check(&cx).await?;
         let inner = Arc::new(Inner {
             uncommitted: Uncommitted::new(cx.config.limits.uncommitted_bytes as u64),
+            linger: Arc::default(),
             deps,
             transport,
             cx,

@@ -117,6 +117,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         clock: inner.clock.clone(),
         limits: inner.cx.config.limits.clone(),
         uncommitted: inner.uncommitted.clone(),
+        linger: inner.linger.clone(),
         body_limit,
         lease: inner.cx.config.timers.election_max,
         max_delay: inner.cx.config.timers.heartbeat,
@@ -164,8 +165,7 @@ fn spawn_tasks(
         let (inner, raft) = (inner.clone(), raft.clone());
         async move { repair::run(&inner.cx, Some(raft)).await }
     });
-    let (receiver, interval) = (inner.cx.leadership.subscribe(), inner.cx.config.timers.heartbeat);
-    inner.spawn_running(leadership::send_heartbeats(raft.clone(), receiver, interval));
+    inner.spawn_running(leadership::send_heartbeats(raft.clone(), inner.cx.config.timers.heartbeat));
     inner.spawn_running({
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         async move { lost_tail::resolve(&inner.cx, raft, log).await }

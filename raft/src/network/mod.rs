@@ -1,8 +1,9 @@
-//! Building blocks of RPC between members: three connections per peer (control, append, bulk), the wire format and
+//! Building blocks of RPC between members: the connections to each peer, the wire format and
 //! identity checks. Every message names its group, sender and receiver; every wait has a deadline.
 
 pub(crate) mod convert;
 pub(crate) mod faults;
+pub(crate) mod link;
 pub(crate) mod local;
 pub(crate) mod peers;
 pub(crate) mod presence;

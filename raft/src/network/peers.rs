@@ -13,13 +13,17 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 
+use super::link::Link;
 use super::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limits the rate of reconnects while an address leads to the wrong node.
 const DISCARD_AGE_MIN: Duration = Duration::from_secs(2);
 
-/// The connections to one process.
+/// Limits the rate of attempts to open a link to a peer that is down or has none.
+const LINK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The connections to one process. Heartbeats and appends have separate ones, so that no entry delays a heartbeat.
 #[derive(Debug)]
 pub(crate) struct Peer {
     control: Channel,
@@ -27,9 +31,39 @@ pub(crate) struct Peer {
     bulk: Channel,
     watch: DnsWatch,
     created: Instant,
+    address: String,
+    runtime: Handle,
+    tls: NodeTls,
+    heartbeat_link: LinkSlot,
+    append_link: LinkSlot,
 }
 
+/// A link, and the time at which it was opened.
+type LinkSlot = Mutex<Option<(Link, Instant)>>;
+
 impl Peer {
+    /// Returns the link for heartbeats once it works. Until then they use gRPC.
+    pub(crate) fn heartbeat_link(&self) -> Option<Link> {
+        self.link(&self.heartbeat_link)
+    }
+
+    /// Like [`Self::heartbeat_link`], for append streams.
+    pub(crate) fn append_link(&self) -> Option<Link> {
+        self.link(&self.append_link)
+    }
+
+    fn link(&self, slot: &LinkSlot) -> Option<Link> {
+        let mut slot = slot.lock();
+        slot.take_if(|(link, opened)| link.is_closed() && opened.elapsed() >= LINK_RETRY_INTERVAL);
+        let (link, _) = slot.get_or_insert_with(|| (self.connect_link(), Instant::now()));
+        link.is_confirmed().then(|| link.clone())
+    }
+
+    fn connect_link(&self) -> Link {
+        let (tls, address, watch) = (self.tls.clone(), self.address.clone(), self.watch.clone());
+        Link::connect(&self.runtime, async move { tls.connect(&address, CONNECT_TIMEOUT, &watch).await })
+    }
+
     pub(crate) fn control(&self) -> RaftControlClient<Channel> {
         RaftControlClient::new(self.control.clone()).max_decoding_message_size(MAX_MESSAGE)
     }
@@ -95,6 +129,17 @@ impl Peers {
         let watch = DnsWatch::new(address);
         let [control, bulk, append] = [endpoint, append.clone(), append]
             .map(|endpoint| self.tls.watched_channel(endpoint, CONNECT_TIMEOUT, watch.clone()));
-        Ok(Arc::new(Peer { control, append, bulk, watch, created: Instant::now() }))
+        Ok(Arc::new(Peer {
+            control,
+            append,
+            bulk,
+            watch,
+            created: Instant::now(),
+            address: address.to_owned(),
+            runtime: self.runtime.clone(),
+            tls: self.tls.clone(),
+            heartbeat_link: Mutex::default(),
+            append_link: Mutex::default(),
+        }))
     }
 }

@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::sync::OwnedMutexGuard;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use self::commit_pacing::pace_commits;
 use self::in_flight::InFlight;
@@ -30,9 +30,9 @@ use crate::config::{NodeId, Role};
 use crate::election::accepted_loss;
 use crate::endpoint::Endpoint;
 use crate::error::Malformed;
-use crate::network::convert;
 use crate::network::local::Uuid;
 use crate::network::peers::Peer;
+use crate::network::{convert, link};
 use crate::snapshot::pin::Pinned;
 use crate::snapshot::send::{Receiver, send_snapshot, skip_ahead};
 use crate::types::{
@@ -63,7 +63,7 @@ pub(crate) struct MemberClient {
 enum Purpose {
     /// Entries: a long-lived stream on the append connection.
     Replication,
-    /// Single requests on the control connection.
+    /// Single requests on a connection without entries.
     Heartbeat,
 }
 
@@ -224,14 +224,18 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     type SnapshotData = Pinned;
 
     async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RpcResult<AppendResponse> {
-        let mut control = self.peer()?.control();
+        let peer = self.peer()?;
         let mut request = encode_append(&self.endpoint, self.target, rpc).map_err(network_error)?;
         if self.to_witness {
             request.replicated = self.endpoint.replicated_index();
         }
-        let response = self
-            .send_request(option.hard_ttl(), control.heartbeat(request), |response| response.header.as_ref())
-            .await?;
+        let rpc = async {
+            match peer.heartbeat_link() {
+                Some(link) => link.heartbeat(&request).await.map(tonic::Response::new),
+                None => Box::pin(peer.control().heartbeat(request)).await,
+            }
+        };
+        let response = self.send_request(option.hard_ttl(), rpc, |response| response.header.as_ref()).await?;
         self.observe(&response);
         let response =
             AppendResponse::from(convert::append_result_from_wire(response).map_err(network_error)?);
@@ -315,22 +319,27 @@ impl MemberClient {
             Box::pin(pace_commits(futures::stream::iter([first]).chain(input), commit_pacing::INTERVAL));
         let stall = self.endpoint.append_stall;
         let epoch = self.endpoint.reversions.epoch(self.target).await;
-        let mut append = self.peer()?.append();
+        let peer = self.peer()?;
+        let link = peer.append_link();
         let window = Arc::new(Semaphore::new(self.endpoint.append_window));
         let in_flight = Arc::new(InFlight::new(self.endpoint.in_flight_to(self.target)));
         // openraft's request streams to one member share a cursor. The connection polls a request stream after its
         // responses are dropped, and would take entries that the next stream then never sends.
-        let (outgoing, guard) = revocable(self.outgoing(input, window.clone(), in_flight.clone()).boxed());
+        let without_link = link.is_none().then(|| peer.clone());
+        let (outgoing, guard) =
+            revocable(self.outgoing(input, window.clone(), in_flight.clone(), without_link).boxed());
         let opened = async {
             self.endpoint.faults.wait_for_link(self.target).await;
-            append.append(Request::new(outgoing)).await
+            Ok(match link {
+                Some(link) => link.append(outgoing)?.boxed(),
+                None => peer.append().append(outgoing).await?.into_inner().boxed(),
+            })
         };
         let responses = tokio::time::timeout(stall, opened)
             .await
             .map_err(|_| network_error(format!("node {}: no stream within {stall:?}", self.target)))?
             .inspect_err(|status| self.discard_if_wrong(status))
-            .map_err(|status| from_status(&status))?
-            .into_inner();
+            .map_err(|status| from_status(&status))?;
         let incoming = futures::stream::unfold(Some((responses, Instant::now(), None)), move |state| {
             let _owned_by_responses = &guard;
             let (window, in_flight, epoch) = (window.clone(), in_flight.clone(), epoch.clone());
@@ -359,11 +368,13 @@ impl MemberClient {
         Ok(incoming)
     }
 
+    /// Returns the encoded requests. A stream to the peer `without_link` ends once that has one, so that the next uses it.
     fn outgoing<S>(
         &self,
         input: S,
         window: Arc<Semaphore>,
         in_flight: Arc<InFlight>,
+        without_link: Option<Arc<Peer>>,
     ) -> impl Stream<Item = wire::AppendRequest> + Send + 'static
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
@@ -371,6 +382,7 @@ impl MemberClient {
         let (endpoint, target) = (self.endpoint.clone(), self.target);
         futures::stream::unfold(Some(input), move |input| {
             let (endpoint, window, in_flight) = (endpoint.clone(), window.clone(), in_flight.clone());
+            let without_link = without_link.clone();
             async move {
                 let mut input = input?;
                 window.acquire().await.ok()?.forget();
@@ -378,8 +390,11 @@ impl MemberClient {
                 if endpoint.is_closed() {
                     return None;
                 }
-                // openraft would repeat this request forever. It looks for newer instructions only when the stream ends.
-                let input = (!is_behind_purge(&endpoint, &request)).then_some(input);
+                // openraft would repeat a request behind the purge forever. It looks for newer instructions only when the
+                // stream ends.
+                let is_last = is_behind_purge(&endpoint, &request)
+                    || without_link.is_some_and(|peer| peer.append_link().is_some());
+                let input = (!is_last).then_some(input);
                 endpoint.faults.wait_for_link(target).await;
                 let request = match encode_append(&endpoint, target, request) {
                     Ok(request) => request,
@@ -397,7 +412,7 @@ impl MemberClient {
     /// Returns the next response. Fails if an in-flight request is not acknowledged in time.
     async fn next_response(
         &self,
-        responses: &mut tonic::Streaming<wire::AppendResponse>,
+        responses: &mut link::Responses,
         in_flight: &InFlight,
         last_ack: Instant,
         stall: Duration,
@@ -411,7 +426,7 @@ impl MemberClient {
                 }
             };
             tokio::select! {
-                response = responses.message() => break response,
+                response = responses.next() => break response.transpose(),
                 () = expired => if deadline.is_some() {
                     return Err(network_error(format!("node {}: no acknowledgement for {stall:?}", self.target)));
                 },

@@ -130,3 +130,26 @@ async fn connections_to_another_node_are_replaced() {
     }
     fixture.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_through_grpc_ends_once_the_peer_has_a_link() {
+    let mut fixture = Fixture::new().await;
+    let (peer, deadline) = (fixture.client.peer().expect("an address"), Instant::now() + DEADLINE);
+    while peer.append_link().is_none() {
+        assert!(Instant::now() < deadline, "there is no link");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+
+    let (window, in_flight) = (Arc::new(Semaphore::new(10)), Arc::new(InFlight::new(Arc::default())));
+    let outgoing = fixture.client.outgoing(
+        futures::stream::repeat(fixture.request()),
+        window,
+        in_flight,
+        Some(peer.clone()),
+    );
+    let responses = peer.append().append(outgoing).await.expect("opened").into_inner();
+    assert!(matches!(responses.collect::<Vec<_>>().await[..], [Ok(_)]));
+    let responses = fixture.client.open_stream(futures::stream::repeat(fixture.request())).await;
+    assert_eq!(responses.expect("opened").take(10).count().await, 10);
+    fixture.cluster.stop().await;
+}

@@ -8,14 +8,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::Stream;
-use mq_node::listener::{HANDSHAKE_TIMEOUT, Io, accept_node};
+use futures::{Stream, StreamExt as _};
+use mq_node::listener::{HANDSHAKE_TIMEOUT, Io, NodeProtocol, accept_node_or};
 use mq_node::tls::NodeTls;
 use mq_runtime::sockets::{self, Listener};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
 use tonic::transport::server::{Connected, TcpConnectInfo};
+
+use crate::network::link;
 
 /// Connections in their handshake. One more closes the oldest, so that silent peers cannot keep nodes out.
 const HANDSHAKES_MAX: usize = 128;
@@ -24,23 +26,34 @@ const HANDSHAKES_MAX: usize = 128;
 /// paused leaves one, and above the limit (20 by default) the server closes the connection, which all groups share.
 pub const PENDING_RESETS_MAX: usize = 4_096;
 
-/// Yields the connections that complete their handshake, up to `limit` at a time. Further ones wait until the
-/// handshake's deadline.
+/// Yields the HTTP/2 connections that complete their handshake, and passes links to `on_link`. Beyond `limit` open
+/// ones, they wait until the handshake's deadline.
 pub(crate) fn accept(
     listener: Listener,
     limit: usize,
     tls: NodeTls,
+    mut on_link: impl FnMut(Connection) + Send,
 ) -> impl Stream<Item = io::Result<Connection>> + Send {
     let acceptor = Acceptor::new(listener, limit, tls, HANDSHAKE_TIMEOUT);
-    futures::stream::unfold(
-        acceptor,
-        |mut acceptor| async move { Some((Ok(acceptor.next().await), acceptor)) },
-    )
+    let all =
+        futures::stream::unfold(
+            acceptor,
+            |mut acceptor| async move { Some((acceptor.next().await, acceptor)) },
+        );
+    all.filter_map(move |connection| {
+        std::future::ready(match connection.is_link {
+            true => {
+                on_link(connection);
+                None
+            }
+            false => Some(Ok(connection)),
+        })
+    })
 }
 
 /// Yields up to `limit` concurrent plaintext connections.
 pub fn connections(listener: Listener, limit: usize) -> impl Stream<Item = io::Result<Connection>> + Send {
-    accept(listener, limit, NodeTls::default())
+    accept(listener, limit, NodeTls::default(), drop)
 }
 
 struct Acceptor {
@@ -92,8 +105,11 @@ impl Acceptor {
         let (tls, permits) = (self.tls.clone(), Arc::clone(&self.permits));
         let handshake = async move {
             let info = stream.stream().connect_info();
-            let stream = accept_node(stream, peer, &tls).await?;
-            Some(Connection { stream, info, _permit: permits.acquire_owned().await.ok()? })
+            let (stream, is_link) = match accept_node_or(stream, peer, &tls, link::PREFACE).await? {
+                NodeProtocol::Http2(stream) => (stream, false),
+                NodeProtocol::Other(stream) => (stream, true),
+            };
+            Some(Connection { stream, is_link, info, _permit: permits.acquire_owned().await.ok()? })
         };
         let handshake = tokio::time::timeout(self.handshake_timeout, handshake);
         self.by_age.push_back(self.handshakes.spawn(async move { handshake.await.ok()? }));
@@ -103,6 +119,7 @@ impl Acceptor {
 /// A connection that releases its permit when dropped.
 pub struct Connection {
     stream: Box<dyn Io>,
+    is_link: bool,
     info: TcpConnectInfo,
     _permit: OwnedSemaphorePermit,
 }

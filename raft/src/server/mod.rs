@@ -1,27 +1,23 @@
 //! The Raft port: one listener per process for all groups. Handlers verify the sender, decode the request and dispatch it.
 
+mod append;
 pub(crate) mod connections;
 mod divergence;
 mod heartbeat;
 pub(crate) mod transport;
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures::{Stream, StreamExt};
 use mq_protocol::cluster as wire;
-use mq_protocol::cluster::raft_append_server::RaftAppend;
 use mq_protocol::cluster::raft_bulk_server::RaftBulk;
 use mq_protocol::cluster::raft_control_server::RaftControl;
 use mq_store::LogOffset;
 use mq_store::seeded::{self, Bug};
-use parking_lot::Mutex;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use self::transport::Groups;
-use crate::clock::LeaderTimes;
 use crate::config::NodeId;
 use crate::context::Owner;
 use crate::election::accepted_loss;
@@ -29,12 +25,12 @@ use crate::election::fast_failover;
 use crate::endpoint::Endpoint;
 use crate::error::{Malformed, ReadError};
 use crate::membership::feature_level::check_supported;
-use crate::network::convert;
 use crate::network::local::Uuid;
+use crate::network::{convert, link};
 use crate::read;
 use crate::recovery::fence;
 use crate::snapshot::{receive, serve};
-use crate::types::{AppendRequest, AppendResult, entry_id, log_id};
+use crate::types::{entry_id, log_id};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 type RpcStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -51,27 +47,6 @@ fn stopped(error: impl std::fmt::Display) -> Status {
 
 fn malformed(error: Malformed) -> Status {
     Status::invalid_argument(error.to_string())
-}
-
-/// Decodes a request and checks it against the local log.
-async fn decode_append(endpoint: &Endpoint, request: wire::AppendRequest) -> Result<AppendRequest, Status> {
-    let previous_head_crc = request.previous_head_crc;
-    let request = convert::append_from_wire(request).map_err(malformed)?;
-    divergence::check(endpoint, &request, previous_head_crc).await?;
-    Ok(request)
-}
-
-fn append_response(endpoint: &Endpoint, to: NodeId, result: AppendResult) -> wire::AppendResponse {
-    let (header, wall) = (endpoint.local.header(to), endpoint.clock.wall_now());
-    wire::AppendResponse {
-        // Leadership is not transferred to a witness, so its flag reports a shortage of space instead.
-        unfit: if endpoint.is_witness {
-            crate::witness::waiting_for_space(endpoint).is_some()
-        } else {
-            endpoint.is_ineligible()
-        },
-        ..convert::append_result_to_wire(result, header, wall)
-    }
 }
 
 impl Handlers {
@@ -219,19 +194,7 @@ fn owner(endpoint: &Endpoint) -> Result<Arc<dyn Owner>, Status> {
 #[tonic::async_trait]
 impl RaftControl for Handlers {
     async fn heartbeat(&self, request: Request<wire::AppendRequest>) -> RpcResult<wire::AppendResponse> {
-        let request = request.into_inner();
-        let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
-        let raft = endpoint.running()?;
-        let times = LeaderTimes { lease: request.lease_time, due: request.due_time };
-        let replicated = request.replicated.unwrap_or(0);
-        let request = decode_append(&endpoint, request).await?;
-        let result = heartbeat::respond(&endpoint, &raft, request).await?;
-        if result.is_ok() {
-            endpoint.replicated.store(replicated, Ordering::Release);
-            endpoint.clock.observe_leader(times);
-        }
-        endpoint.faults.wait_for_link(from).await;
-        Ok(Response::new(append_response(&endpoint, from, result)))
+        link::Service::heartbeat(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn request_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
@@ -347,122 +310,4 @@ impl RaftControl for Handlers {
         let (ready, refused) = (refused.is_none(), refused.unwrap_or_default());
         Ok(Response::new(wire::ProposeIdentityResponse { header, ready, refused }))
     }
-}
-
-/// The times of each request that awaits Raft's response, in order. Bounded by Raft's read-ahead.
-type PendingTimes = Arc<Mutex<VecDeque<LeaderTimes>>>;
-
-/// The error that ended the request stream, to be reported on the response stream.
-type InputError = Arc<Mutex<Option<Status>>>;
-
-impl Handlers {
-    /// Validates and decodes the requests of a stream. The first invalid one ends it.
-    fn incoming(
-        self,
-        stream: Streaming<wire::AppendRequest>,
-        first: wire::AppendRequest,
-        input_error: InputError,
-        pending_times: PendingTimes,
-    ) -> impl Stream<Item = AppendRequest> + Send + 'static {
-        futures::stream::unfold((stream, Some(first)), move |(mut stream, first)| {
-            let (handlers, input_error, pending_times) =
-                (self.clone(), input_error.clone(), pending_times.clone());
-            async move {
-                let request = match first {
-                    Some(first) => first,
-                    None => stream.message().await.ok().flatten()?,
-                };
-                let converted = async {
-                    let (endpoint, _) = handlers.group(request.header.as_ref(), Uuid::Equal)?;
-                    let times = LeaderTimes { lease: request.lease_time, due: request.due_time };
-                    let request = decode_append(&endpoint, request).await?;
-                    if !request.entries.is_empty() {
-                        endpoint.check_capacity()?;
-                    }
-                    Ok::<_, Status>((times, request))
-                };
-                match converted.await {
-                    Ok((times, request)) => {
-                        pending_times.lock().push_back(times);
-                        Some((request, (stream, None)))
-                    }
-                    Err(status) => {
-                        match status.code() {
-                            // A full disk has been logged already, and the leader keeps retrying.
-                            tonic::Code::Unavailable => tracing::debug!("append stream ended: {status}"),
-                            _ => tracing::warn!("append stream ended: {status}"),
-                        }
-                        *input_error.lock() = Some(status);
-                        None
-                    }
-                }
-            }
-        })
-    }
-}
-
-#[tonic::async_trait]
-impl RaftAppend for Handlers {
-    type AppendStream = RpcStream<wire::AppendResponse>;
-
-    async fn append(
-        &self,
-        request: Request<Streaming<wire::AppendRequest>>,
-    ) -> RpcResult<Self::AppendStream> {
-        let handlers = self.clone();
-        let mut requests = request.into_inner();
-        // Send the response headers before reading the first request: the sender waits for them.
-        let responses = async move {
-            let Some(first) = requests.message().await? else { return Ok(None) };
-            let (endpoint, from) = handlers.group(first.header.as_ref(), Uuid::Equal)?;
-            let raft = endpoint.running()?;
-            let input_error = InputError::default();
-            let pending_times = PendingTimes::default();
-            let incoming = handlers.incoming(requests, first, input_error.clone(), pending_times.clone());
-            // Boxed, because the plain type would seem to borrow `raft`.
-            let results: Results<_> = Box::pin(raft.stream_append(incoming));
-            Ok::<_, Status>(Some(outgoing(endpoint, from, results, input_error, pending_times)))
-        };
-        let responses = futures::stream::once(responses).flat_map(|opened| match opened {
-            Ok(Some(responses)) => responses.left_stream(),
-            Ok(None) => futures::stream::empty().left_stream().right_stream(),
-            Err(status) => futures::stream::iter([Err(status)]).right_stream().right_stream(),
-        });
-        Ok(Response::new(Box::pin(responses)))
-    }
-}
-
-type Results<E> = Pin<Box<dyn Stream<Item = Result<AppendResult, E>> + Send>>;
-
-fn outgoing<E: std::fmt::Display + Send + 'static>(
-    endpoint: Arc<Endpoint>,
-    from: NodeId,
-    results: Results<E>,
-    input_error: InputError,
-    pending_times: PendingTimes,
-) -> impl Stream<Item = Result<wire::AppendResponse, Status>> + Send + 'static {
-    futures::stream::unfold(Some(results), move |results| {
-        let (endpoint, input_error, pending_times) =
-            (endpoint.clone(), input_error.clone(), pending_times.clone());
-        async move {
-            let mut results = results?;
-            let next = tokio::select! {
-                next = results.next() => next,
-                () = endpoint.closed() => return Some((Err(stopped("the group is closing")), None)),
-            };
-            match next {
-                Some(Ok(result)) => {
-                    // Trust the times only if Raft accepted the leader.
-                    let times = pending_times.lock().pop_front();
-                    if let (Ok(_), Some(times)) = (&result, times) {
-                        endpoint.clock.observe_leader(times);
-                    }
-                    endpoint.faults.wait_for_link(from).await;
-                    Some((Ok(append_response(&endpoint, from, result)), Some(results)))
-                }
-                Some(Err(fatal)) => Some((Err(stopped(fatal)), None)),
-                None => input_error.lock().take().map(|status| (Err(status), None)),
-            }
-        }
-    })
 }

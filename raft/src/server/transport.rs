@@ -22,10 +22,11 @@ use super::connections::{PENDING_RESETS_MAX, accept};
 use crate::endpoint::Endpoint;
 use crate::error::StartError;
 use crate::network::faults::Faults;
+use crate::network::link;
 use crate::network::peers::Peers;
 use crate::network::{CONNECTION_WINDOW, FRAME_SIZE, MAX_MESSAGE, STREAM_WINDOW};
 
-/// A group of nine members with three connections per peer needs 24. Further connections wait.
+/// A group of nine members with five connections per peer needs 40. Further connections wait.
 const CONNECTIONS_MAX: usize = 256;
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -180,9 +181,12 @@ impl Transport {
 async fn serve(listener: Listener, tls: NodeTls, handlers: Handlers, stopping: impl Future<Output = ()>) {
     let control = RaftControlServer::new(handlers.clone()).max_decoding_message_size(MAX_MESSAGE);
     let bulk = RaftBulkServer::new(handlers.clone()).max_encoding_message_size(MAX_MESSAGE);
-    let append = RaftAppendServer::new(handlers)
+    let append = RaftAppendServer::new(handlers.clone())
         .max_decoding_message_size(MAX_MESSAGE)
         .max_encoding_message_size(MAX_MESSAGE);
+    let serve_link = move |connection| {
+        drop(mq_runtime::tasks::spawn("serve a link", link::serve(Box::new(connection), handlers.clone())))
+    };
     let served = Server::builder()
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
@@ -193,7 +197,7 @@ async fn serve(listener: Listener, tls: NodeTls, handlers: Handlers, stopping: i
         .add_service(control)
         .add_service(append)
         .add_service(bulk)
-        .serve_with_incoming_shutdown(accept(listener, CONNECTIONS_MAX, tls), stopping)
+        .serve_with_incoming_shutdown(accept(listener, CONNECTIONS_MAX, tls, serve_link), stopping)
         .await;
     if let Err(error) = served {
         tracing::error!(%error, "Raft server failed");
