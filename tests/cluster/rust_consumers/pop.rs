@@ -43,7 +43,7 @@ async fn ack_until(messages: &mut MessageStream, ledger: &Ledger, count: u64) {
 async fn dead_letters(run: &Run, group: &str, count: usize) -> BTreeSet<u64> {
     let (client, topic) = (run.client().0, format!("%DLQ%{group}"));
     // The topic exists only from the first dead letter on.
-    let letters = messages(&client, "undertaker", &topic, invisible()).filter_map(async |letter| {
+    let letters = messages(&client, "undertaker", &topic, invisible()).filter_map(|letter| async {
         let letter = letter.ok()?;
         let number = number(&letter);
         letter.ack().await.ok().map(|()| number)

@@ -33,7 +33,7 @@ impl Service for Echo {
     }
 
     fn append(&self, requests: Requests) -> Responses {
-        requests.then(async |request| echo(request?).await).boxed()
+        requests.then(|request| async { echo(request?).await }).boxed()
     }
 }
 
