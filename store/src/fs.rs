@@ -75,6 +75,12 @@ pub trait File: Send + Sync + Debug {
         Ok(self.len()? == 0)
     }
 
+    /// Returns whether the file is known to have no name in any directory.
+    #[doc(hidden)]
+    fn is_unlinked(&self) -> bool {
+        false
+    }
+
     /// Returns the path it was opened with.
     fn path(&self) -> &Path;
 }

@@ -8,6 +8,7 @@
 //! Invariant: a segment's file and directory entry are durable before its first frame is written.
 
 mod lazy_file;
+mod reclaim;
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -152,12 +153,18 @@ impl Segments {
         self.sync_dir()
     }
 
-    /// Durably deletes segments starting before `floor`, oldest first. Open readers are unaffected.
-    pub(crate) fn remove_below(&self, floor: LogOffset) -> Result<()> {
-        let bases: Vec<u64> = self.all.read().range(..floor.0).map(|(base, _)| *base).collect();
-        for base in bases {
-            self.all.write().remove(&base);
-            self.fs.remove_file(&self.path(LogOffset(base)))?;
+    /// Durably deletes segments starting before `floor`, oldest first, and gradually unless `hurry` returns true. Open
+    /// readers and hard links are unaffected.
+    pub(crate) fn remove_below(&self, floor: LogOffset, hurry: impl Fn() -> bool) -> Result<()> {
+        let removed: Vec<_> = self.all.write().extract_if(..floor.0, |_, _| true).collect();
+        let removed: Vec<_> =
+            removed.into_iter().map(|(_, segment)| (segment.base, Arc::downgrade(&segment.file))).collect();
+        for (base, readers) in removed {
+            let file = self.fs.open(&self.path(base), OpenMode::ReadWrite).ok();
+            self.fs.remove_file(&self.path(base))?;
+            if let Some(file) = file.filter(|file| readers.strong_count() == 0 && file.is_unlinked()) {
+                reclaim::shrink(&*file, &hurry);
+            }
         }
         self.sync_dir()
     }

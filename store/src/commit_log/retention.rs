@@ -45,7 +45,7 @@ impl CommitLog {
     }
 
     /// Deletes the segments that end at or before `floor` and hold only durably purged entries. The new start
-    /// is persisted first, so a restart finishes an interrupted deletion. Blocks.
+    /// is persisted first, so a restart finishes an interrupted deletion. Blocks, for seconds per GiB.
     pub fn drop_below(&self, floor: LogOffset) -> Result<()> {
         let shared = self.shared();
         let _guard = shared.deletion_lock.lock();
@@ -67,8 +67,15 @@ impl CommitLog {
                 tail.base = super::tail::Base { end: start, chain };
             }
         }
-        shared.segments.remove_below(start)?;
+        shared.segments.remove_below(start, || shared.tail.lock().stopping)?;
         super::sealed::remove(&shared.files, start)
+    }
+
+    /// Returns whether [`Self::drop_below`] is running, so that files before the log's start may still take space.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_deleting(&self) -> bool {
+        self.shared().deletion_lock.is_locked()
     }
 
     fn header_at(&self, start: LogOffset) -> Result<Option<FrameHeader>> {

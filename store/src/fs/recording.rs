@@ -136,6 +136,10 @@ impl File for RecordingFile {
         self.inner.len()
     }
 
+    fn is_unlinked(&self) -> bool {
+        self.inner.is_unlinked()
+    }
+
     fn path(&self) -> &Path {
         self.inner.path()
     }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mq_store::commit_log::{Covered, SegmentWriter, check_frames, repair, repair_recorded};
-use mq_store::fs::{CrashingFs, FileSystem};
+use mq_store::fs::{CrashingFs, Event, FileSystem, Op, OsFileSystem, RecordingFs};
 use mq_store::snapshot::Install;
 use mq_store::{
-    CommitLog, CorruptRange, DigestSource, Digests, EntryId, FrameRun, Intent, LogIndex, LogOffset,
-    MemoryState, PlacedEntry, StoreError,
+    CommitLog, CommitLogConfig, CorruptRange, DigestSource, Digests, EntryId, FrameRun, Intent, LogIndex,
+    LogOffset, MemoryState, PlacedEntry, StoreError,
 };
 
 use crate::support::{
@@ -306,6 +306,28 @@ fn only_purged_segments_are_deleted_and_durably() {
     assert_eq!(reopened.log.last(), Some(EntryId::new(2, ENTRIES)));
     let summaries = reopened.log.segment_summaries(LogIndex(ENTRIES)).expect("reads");
     assert_eq!(summaries[0].outline.base, LogOffset(8192));
+}
+
+#[test]
+fn deleted_segment_shrinks_in_steps_unless_it_has_another_name() {
+    const SIZE: u64 = 16 << 20;
+    let (dir, fs) = (tempfile::tempdir().expect("temp dir"), RecordingFs::new(Arc::new(OsFileSystem)));
+    let (journal, config) =
+        (fs.journal(), CommitLogConfig { segment_size: SIZE, frame_limit: 8 << 20, ..config() });
+    let OpenLog { log, .. } = open_with(Arc::new(fs), dir.path(), config, None).expect("opens");
+    append(&log, (0..8).map(|index| entry(1, index, 5 << 20)).collect()).expect("appends");
+    let path = |number| dir.path().join(format!("commitlog/{:020}", number * SIZE));
+    let (link, whole) = (dir.path().join("link"), OsFileSystem.len(&path(0)).expect("exists"));
+    OsFileSystem.hard_link(&path(0), &link).expect("links");
+    purge(&log, EntryId::new(1, 6));
+    let before = journal.events().len();
+    log.drop_below(LogOffset(2 * SIZE)).expect("drops");
+    let is_step =
+        |event: &&Event| matches!(event, Event::Begin(_, Op::Other("set_len", of)) if *of == path(1));
+    assert_eq!(journal.events()[before..].iter().filter(is_step).count(), 3);
+    assert_eq!(OsFileSystem.len(&link).expect("exists"), whole);
+    assert_eq!([0, 1, 2].map(|number| path(number).exists()), [false, false, true]);
+    assert!(!log.is_deleting());
 }
 
 /// Retention purges up to a segment's last entry and deletes up to its end.

@@ -187,6 +187,10 @@ impl File for HeadroomFile {
         self.inner.len()
     }
 
+    fn is_unlinked(&self) -> bool {
+        self.inner.is_unlinked()
+    }
+
     fn path(&self) -> &Path {
         self.inner.path()
     }

@@ -70,6 +70,7 @@ impl Retention {
                 interval =
                     settings.map_or(interval, |settings| Duration::from_millis(settings.clean_interval_ms));
             }
+            // Half a tick of slack, or jitter would postpone a pass by a whole tick.
             if last_pass.elapsed() + interval.min(SETTINGS_POLL_INTERVAL) / 2 < interval {
                 continue;
             }
@@ -166,14 +167,17 @@ impl Retention {
     ) -> RetentionInput {
         let status = group.raft.status();
         let window = Duration::from_secs(settings.wait_for_member_s);
-        let start = group.raft.log().map(|log| log.physical_start());
+        let last_purge_done = group
+            .raft
+            .log()
+            .is_some_and(|log| log.physical_start() >= view.floor().offset && !log.is_deleting());
         RetentionInput {
             due_time: group.raft.due_time().max(view.due_time()),
             segments,
             log_end: status.log_end,
             min_matched: self.members.min_matched(&status, window),
             used_percent: self.members.max_used_percent(&status).max(group.disk.used_percent()),
-            last_purge_done: start.is_some_and(|start| start >= view.floor().offset),
+            last_purge_done,
         }
     }
 }
