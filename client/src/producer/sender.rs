@@ -6,6 +6,7 @@
 //! - It is reported as not stored only if every attempt definitely failed.
 
 mod mixed;
+mod results;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,13 +17,12 @@ use mq_protocol::{headers, v2};
 use tokio::time::Instant;
 
 pub(super) use self::mixed::send_mixed;
+use self::results::Results;
 use super::Shared;
 use super::batch_queue::{BatchQueue, PendingSend};
 use crate::error::{Cause, NotStored};
 use crate::leader_request::{Attempt, Hop, LeaderRequest, MessagingClient, RetryPolicy};
-use crate::response::{
-    ResponseMetadata, StatusClass, cause, code, concerns_one_copy, is_message_error, status_of,
-};
+use crate::response::{ResponseMetadata, StatusClass, cause, code, concerns_one_copy, is_message_error};
 
 /// Reasons that rule out a retry: the broker has forgotten the sequence, or the producer is fenced.
 const FINAL_REASONS: [&str; 2] = [headers::REASON_BELOW_FLOOR, headers::REASON_OLDER_EPOCH];
@@ -88,9 +88,9 @@ impl<'a> BatchSender<'a> {
     }
 
     /// Assigns sequences to the messages whose callers are still waiting.
-    fn assign_sequences(&mut self, first: u64, granted: usize, request: Vec<PendingSend>, now: Instant) {
-        let (mut messages, mut used) = (request.into_iter().peekable(), 0);
-        while let Some(pending) = messages.next_if(|pending| used + pending.count() <= granted) {
+    fn assign_sequences(&mut self, first: u64, granted: usize, mut request: Vec<PendingSend>, now: Instant) {
+        let (rest, mut used) = (request.split_off(fitting(&request, granted)), 0);
+        for pending in request {
             if pending.take(now) {
                 let sequence = first + used as u64;
                 used += pending.count();
@@ -100,7 +100,7 @@ impl<'a> BatchSender<'a> {
         if used < granted {
             self.queue.window.settle(first + used as u64, granted - used);
         }
-        self.queue.requeue(messages.collect());
+        self.queue.requeue(rest);
     }
 
     async fn run(mut self) {
@@ -270,13 +270,8 @@ impl<'a> BatchSender<'a> {
         metadata: ResponseMetadata,
         started: Instant,
     ) -> Next {
-        let (mut overall, mut text) = status_of(response.status.as_ref());
-        let count = message_count(&request);
-        let per_message = response.entries.len() == count;
-        if !per_message && matches!(overall, code::OK | code::MULTIPLE_RESULTS) {
-            text = format!("response has {} results for {count} messages", response.entries.len());
-            overall = 0;
-        }
+        let mut results = Results::new(&response, message_count(&request));
+        let Results { overall, per_message, .. } = results;
         match StatusClass::from_code(overall) {
             StatusClass::NotLeader | StatusClass::Unknown if overall != code::MULTIPLE_RESULTS => {
                 self.queue.group.outage.failed(started);
@@ -291,10 +286,8 @@ impl<'a> BatchSender<'a> {
         }
         let mut next = Next::Now;
         let mut kept = Vec::new();
-        let mut remaining = if per_message { response.entries.as_slice() } else { &[] };
         for (sequence, mut pending) in request {
-            let entries = remaining.split_off(..pending.count()).unwrap_or_default();
-            let (code, text) = common_status(entries, &response).unwrap_or_else(|| (overall, text.clone()));
+            let (entries, code, text) = results.next_send(pending.count());
             let cause = cause(code, &text, &metadata);
             match StatusClass::from_code(code) {
                 StatusClass::Ok => {
@@ -328,18 +321,14 @@ impl<'a> BatchSender<'a> {
     }
 }
 
-/// Returns the status of one send from the entries of its messages. If they disagree, its outcome is unknown.
-fn common_status(
-    entries: &[v2::SendResultEntry],
-    response: &v2::SendMessageResponse,
-) -> Option<(i32, String)> {
-    let mut statuses =
-        entries.iter().map(|entry| status_of(entry.status.as_ref().or(response.status.as_ref())));
-    let first = statuses.next()?;
-    Some(match statuses.find(|(code, _)| *code != first.0) {
-        Some((code, _)) => (0, format!("the messages of a batch have the results {} and {code}", first.0)),
-        None => first,
-    })
+/// Returns how many of the leading sends fit into `sequences`.
+fn fitting(request: &[PendingSend], sequences: usize) -> usize {
+    let mut count = 0;
+    let fits = |pending: &&PendingSend| {
+        count += pending.count();
+        count <= sequences
+    };
+    request.iter().take_while(fits).count()
 }
 
 fn message_count(request: &[(u64, PendingSend)]) -> usize {

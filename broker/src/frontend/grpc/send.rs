@@ -26,9 +26,8 @@ impl GrpcFrontend {
         if may_mix {
             call.set_header(headers::MIXED_TOPICS, "1");
         }
-        let runs: Vec<_> = messages.chunk_by(|one, next| one.topic == next.topic).map(<[_]>::len).collect();
-        let results = if may_mix && runs.len() > 1 && messages.len() <= MESSAGES_MAX {
-            call.run(async { Ok(Box::pin(self.send_runs(&call.cx, messages, runs, &metadata)).await) }).await
+        let results = if may_mix && messages.len() <= MESSAGES_MAX && runs(&messages).nth(1).is_some() {
+            call.run(async { Ok(Box::pin(self.send_runs(&call.cx, messages, &metadata)).await) }).await
         } else {
             call.run(async { self.service.send(&call.cx, decode::send(messages, &metadata)?).await }).await
         };
@@ -49,14 +48,14 @@ impl GrpcFrontend {
         Ok(call.finish(&self.service.metrics, "SendMessage", response))
     }
 
-    /// Sends runs of the given lengths concurrently, and returns one result per message.
+    /// Sends the runs concurrently, and returns one result per message.
     async fn send_runs(
         &self,
         cx: &RequestContext,
         messages: Vec<v2::Message>,
-        runs: Vec<usize>,
         metadata: &MetadataMap,
     ) -> Vec<Result<SendResult>> {
+        let runs: Vec<_> = runs(&messages).collect();
         let (mut messages, mut position) = (messages.into_iter(), 0);
         let sends = runs.into_iter().map(|len| {
             let mut request = decode::send(messages.by_ref().take(len).collect(), metadata);
@@ -72,4 +71,9 @@ impl GrpcFrontend {
         });
         join_all(sends).await.into_iter().flatten().collect()
     }
+}
+
+/// Returns the lengths of the runs of one topic.
+fn runs(messages: &[v2::Message]) -> impl Iterator<Item = usize> {
+    messages.chunk_by(|one, next| one.topic == next.topic).map(<[_]>::len)
 }

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use mq_protocol::v2;
 use tokio::time::Instant;
 
-use super::{BatchSender, common_status, count_attempt, message_count, take_sequences};
+use super::results::Results;
+use super::{BatchSender, count_attempt, fitting, message_count, take_sequences};
 use crate::error::Cause;
 use crate::leader_request::{Attempt, LeaderRequest};
 use crate::producer::Shared;
 use crate::producer::batch_queue::{BatchQueue, PendingSend};
-use crate::response::{ResponseMetadata, StatusClass, cause, code, status_of};
+use crate::response::{ResponseMetadata, StatusClass, cause, code};
 
 /// Sends a batch of the queue that all topics of a broker group share.
 pub(in crate::producer) async fn send_mixed(
@@ -27,13 +28,8 @@ pub(in crate::producer) async fn send_mixed(
     let Some((first, granted)) = sequences else {
         return request.into_iter().for_each(|pending| to_own_queue(producer, queue, pending));
     };
-    let mut count = 0;
-    let fitting = request.iter().take_while(|pending| {
-        count += pending.count();
-        count <= granted
-    });
     // The broker handles adjacent messages of a topic together.
-    let fitting = fitting.count();
+    let fitting = fitting(&request, granted);
     request[..fitting].sort_by(|one, other| one.topic().name.cmp(&other.topic().name));
     let mut sender = BatchSender::new(producer, queue, VecDeque::new());
     sender.assign_sequences(first, granted, request, Instant::now());
@@ -80,7 +76,7 @@ impl BatchSender<'_> {
             StatusClass::Rejected => group.pause_mixing(),
             _ => group.outage.failed(started),
         }
-        request.into_iter().filter_map(|send| self.unsent(send, class, &cause)).collect()
+        request.into_iter().filter_map(|send| self.after_failure(send, class, &cause)).collect()
     }
 
     fn apply_mixed(
@@ -91,40 +87,36 @@ impl BatchSender<'_> {
     ) -> Vec<(u64, PendingSend)> {
         let (group, metadata) = (&self.queue.group, ResponseMetadata::parse(response.metadata()));
         let response = response.into_inner();
-        let (mut overall, text) = status_of(response.status.as_ref());
-        let per_message = response.entries.len() == message_count(&request);
-        if !per_message && matches!(overall, code::OK | code::MULTIPLE_RESULTS) {
-            overall = 0;
-        }
-        if overall == code::OK {
+        let mut results = Results::new(&response, message_count(&request));
+        if results.overall == code::OK {
             group.outage.end();
             if self.producer.slow_threshold.is_some() {
                 group.latency.record(started, Instant::now());
             }
         }
-        if !per_message {
+        if !results.per_message {
             group.pause_mixing();
         }
-        let mut remaining = if per_message { response.entries.as_slice() } else { &[] };
         let mut unknown = Vec::new();
         for (sequence, pending) in request {
-            let entries = remaining.split_off(..pending.count()).unwrap_or_default();
-            let (code, text) = common_status(entries, &response).unwrap_or_else(|| (overall, text.clone()));
+            let (entries, code, text) = results.next_send(pending.count());
             match StatusClass::from_code(code) {
                 StatusClass::Ok => {
                     self.queue.window.settle(sequence, pending.count());
                     pending.complete(&group.name, entries);
                 }
-                class => {
-                    unknown.extend(self.unsent((sequence, pending), class, &cause(code, &text, &metadata)))
-                }
+                class => unknown.extend(self.after_failure(
+                    (sequence, pending),
+                    class,
+                    &cause(code, &text, &metadata),
+                )),
             }
         }
         unknown
     }
 
     /// Passes a message that was certainly not stored to its topic's queue, and returns any other.
-    fn unsent(
+    fn after_failure(
         &mut self,
         (sequence, mut pending): (u64, PendingSend),
         class: StatusClass,
