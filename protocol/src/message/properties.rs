@@ -6,11 +6,11 @@
 //! Keys are unique, and neither keys nor values contain a separator. System and user properties share a
 //! namespace, so user keys must not be [`is_reserved`].
 
-use std::collections::BTreeMap;
-
 use crate::FormatError;
 
 const KEY_END: u8 = 1;
+/// Few messages have more properties.
+const USUAL_COUNT: usize = 12;
 /// Terminates a value; optional after the last one.
 pub const VALUE_END: u8 = 2;
 
@@ -176,29 +176,44 @@ impl PropertiesBuilder {
 /// Decoded record properties. For a duplicate key the last value wins, as in RocketMQ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Properties<'a> {
-    values: BTreeMap<&'a str, &'a str>,
+    /// Sorted by key, without duplicates.
+    values: Vec<(&'a str, &'a str)>,
 }
 
 impl<'a> Properties<'a> {
     /// Decodes properties. Skips a part without a key separator, as RocketMQ does.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, FormatError> {
         let text = std::str::from_utf8(bytes).map_err(|_| FormatError::Text { what: "properties" })?;
-        let values = text
-            .split(char::from(VALUE_END))
-            .filter_map(|property| property.split_once(char::from(KEY_END)))
-            .collect();
-        Ok(Self { values })
+        let mut properties =
+            Self { values: Vec::with_capacity(if text.is_empty() { 0 } else { USUAL_COUNT }) };
+        properties.extend(
+            text.split(char::from(VALUE_END)).filter_map(|property| property.split_once(char::from(KEY_END))),
+        );
+        Ok(properties)
+    }
+
+    /// Adds properties. Of those with one key, the last is kept.
+    fn extend(&mut self, added: impl Iterator<Item = (&'a str, &'a str)>) {
+        self.values.extend(added);
+        self.values.sort_by_key(|(key, _)| *key);
+        self.values.dedup_by(|later, kept| {
+            let is_duplicate = later.0 == kept.0;
+            if is_duplicate {
+                kept.1 = later.1;
+            }
+            is_duplicate
+        });
     }
 
     /// Returns the value of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&'a str> {
-        self.values.get(key).copied()
+        self.values.iter().find(|(found, _)| *found == key).map(|(_, value)| *value)
     }
 
     /// Iterates over all properties in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.values.iter().map(|(key, value)| (*key, *value))
+        self.values.iter().copied()
     }
 
     /// Iterates over the user properties in key order.
@@ -209,16 +224,32 @@ impl<'a> Properties<'a> {
     /// Returns the message's index keys.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
-        let Some(joined) = self.get(name::KEYS) else {
-            return Vec::new();
-        };
-        let by_length = self.get(name::KEY_LENGTHS).and_then(|lengths| split_by_length(joined, lengths));
-        by_length.unwrap_or_else(|| joined.split(' ').map(str::to_owned).collect())
+        let mut keys = Vec::new();
+        if let Some(joined) = self.get(name::KEYS) {
+            split_keys(joined, self.get(name::KEY_LENGTHS), |key| keys.push(key.to_owned()));
+        }
+        keys
     }
 
     /// Overlays `over`, whose values replace existing ones.
     pub fn overlay(&mut self, over: Properties<'a>) {
-        self.values.extend(over.values);
+        if !over.values.is_empty() {
+            self.extend(over.iter());
+        }
+    }
+}
+
+/// Visits the [keys](Properties::keys) of encoded properties, without decoding the others.
+#[doc(hidden)]
+pub fn for_each_key(bytes: &[u8], mut visit: impl FnMut(&str)) {
+    let Some(joined) = find(bytes, name::KEYS) else { return };
+    split_keys(joined, find(bytes, name::KEY_LENGTHS), &mut visit);
+}
+
+fn split_keys(joined: &str, lengths: Option<&str>, mut visit: impl FnMut(&str)) {
+    match lengths.and_then(|lengths| split_by_length(joined, lengths)) {
+        Some(keys) => keys.iter().for_each(|key| visit(key)),
+        None => joined.split(' ').for_each(visit),
     }
 }
 
@@ -256,6 +287,8 @@ pub fn find<'a>(bytes: &'a [u8], key: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mq_protocol::command;
-use mq_protocol::message::properties::{self, Properties, name};
+use mq_protocol::message::properties::{self, name};
 use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_store::item::{ITEM_HEADER_LEN, ItemView, applied_items};
 use mq_store::{
@@ -73,15 +73,7 @@ fn key_hashes(body: &bytes::Bytes, flags: u8, topic: Option<u32>) -> Option<Vec<
     let record = Record::parse(&message.record).ok()?;
     let topic_id = topic.unwrap_or(message.trailer.topic_id);
     let mut hashes = Vec::with_capacity(4);
-    if let Some(keys) = properties::find(record.properties, name::KEYS) {
-        if properties::find(record.properties, name::KEY_LENGTHS).is_none() {
-            hashes.extend(keys.split(' ').map(|key| key_hash(topic_id, key)));
-        } else {
-            hashes.extend(
-                Properties::parse(record.properties).ok()?.keys().iter().map(|key| key_hash(topic_id, key)),
-            );
-        }
-    }
+    properties::for_each_key(record.properties, |key| hashes.push(key_hash(topic_id, key)));
     hashes.extend(properties::find(record.properties, name::UNIQ_KEY).map(|id| key_hash(topic_id, id)));
     hashes.sort_unstable();
     hashes.dedup();
