@@ -105,24 +105,31 @@ fn decode_within(mut bytes: Bytes, header_max: usize) -> Result<Frame, CodecErro
 
 /// Encodes a frame.
 pub fn encode(frame: &Frame) -> Result<Bytes, CodecError> {
-    let flag = i32::from(frame.is_response) * RESPONSE + i32::from(frame.one_way) * ONE_WAY;
-    let (serialization, header) = match frame.serialization {
-        Serialization::Json => (0, encode_json(frame, flag)?),
-        Serialization::Binary => (1, encode_binary(frame, flag)?),
-    };
-    check(
-        "the header length",
-        header.len(),
-        if frame.is_response { RESPONSE_HEADER_MAX } else { HEADER_MAX },
-    )?;
-    let len = check("the frame length", PREFIX_LEN + 4 + header.len() + frame.body.len(), FRAME_MAX)?;
-    let mut out = Vec::with_capacity(len);
-    out.put_u32((len - PREFIX_LEN) as u32);
-    out.put_u8(serialization);
-    out.put_uint(header.len() as u64, 3);
-    out.put_slice(&header);
+    let mut out = encode_head(frame)?;
+    out.reserve_exact(frame.body.len());
     out.put_slice(&frame.body);
     Ok(out.into())
+}
+
+/// Encodes all of a frame but its body.
+pub(crate) fn encode_head(frame: &Frame) -> Result<Vec<u8>, CodecError> {
+    const FIXED_LEN: usize = PREFIX_LEN + 4;
+    let flag = i32::from(frame.is_response) * RESPONSE + i32::from(frame.one_way) * ONE_WAY;
+    // Enough for the response to a send or a pull.
+    let mut out = Vec::with_capacity(384);
+    out.resize(FIXED_LEN, 0);
+    let serialization = match frame.serialization {
+        Serialization::Json => encode_json(frame, flag, &mut out).map(|()| 0)?,
+        Serialization::Binary => encode_binary(frame, flag, &mut out).map(|()| 1)?,
+    };
+    let header_max = if frame.is_response { RESPONSE_HEADER_MAX } else { HEADER_MAX };
+    let header_len = check("the header length", out.len() - FIXED_LEN, header_max)?;
+    let len = check("the frame length", out.len() + frame.body.len(), FRAME_MAX)?;
+    let mut fixed = &mut out[..FIXED_LEN];
+    fixed.put_u32((len - PREFIX_LEN) as u32);
+    fixed.put_u8(serialization);
+    fixed.put_uint(header_len as u64, 3);
+    Ok(out)
 }
 
 fn language_number(name: &str) -> usize {
@@ -230,7 +237,7 @@ fn decode_json(header: &[u8]) -> Result<Frame, CodecError> {
     })
 }
 
-fn encode_json(frame: &Frame, flag: i32) -> Result<Vec<u8>, CodecError> {
+fn encode_json(frame: &Frame, flag: i32, out: &mut Vec<u8>) -> Result<(), CodecError> {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct Header<'a> {
@@ -246,10 +253,7 @@ fn encode_json(frame: &Frame, flag: i32) -> Result<Vec<u8>, CodecError> {
     let &Frame { code, language, version, opaque, .. } = frame;
     let header =
         Header { code, language, version, opaque, flag, remark: &frame.remark, ext_fields: &frame.fields };
-    // Enough for the response to a send or a pull.
-    let mut out = Vec::with_capacity(384);
-    serde_json::to_writer(&mut out, &header).map_err(invalid_header)?;
-    Ok(out)
+    serde_json::to_writer(out, &header).map_err(invalid_header)
 }
 
 fn take<'a>(buf: &mut &'a [u8], len: usize) -> Result<&'a [u8], CodecError> {
@@ -280,8 +284,7 @@ fn decode_binary(mut buf: &[u8]) -> Result<Frame, CodecError> {
     Ok(frame)
 }
 
-fn encode_binary(frame: &Frame, flag: i32) -> Result<Vec<u8>, CodecError> {
-    let mut out = Vec::new();
+fn encode_binary(frame: &Frame, flag: i32, out: &mut Vec<u8>) -> Result<(), CodecError> {
     // RocketMQ also keeps the low 16 bits of larger codes.
     out.put_i16(frame.code as i16);
     out.put_u8(language_number(frame.language) as u8);
@@ -297,5 +300,5 @@ fn encode_binary(frame: &Frame, flag: i32) -> Result<Vec<u8>, CodecError> {
         out.put_u32(value.len() as u32);
         out.put_slice(value.as_bytes());
     }
-    Ok(out)
+    Ok(())
 }

@@ -144,11 +144,10 @@ fn respond<'a, F: Future<Output = Option<Frame>>, H: FnMut(Frame) -> F>(
     let response = handler(frame);
     async move {
         if let Some(response) = response.await.filter(|_| !one_way) {
-            let encode = |frame| codec::encode(&Frame { opaque, is_response: true, serialization, ..frame });
-            let failed =
-                |error| Rejection::new(response::SYSTEM_ERROR, format!("cannot send the response: {error}"));
-            if let Ok(bytes) = encode(response).or_else(|error| encode(failed(error).into())) {
-                link.enqueue(bytes);
+            let enqueue = |frame| link.enqueue(Frame { opaque, is_response: true, serialization, ..frame });
+            if let Err(error) = enqueue(response) {
+                let remark = format!("cannot send the response: {error}");
+                let _ = enqueue(Rejection::new(response::SYSTEM_ERROR, remark).into());
             }
         }
         drop(permit);

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::Budget;
-use crate::{Frame, codec};
+use crate::Frame;
+use crate::codec::{self, CodecError};
 
 /// An exhausted budget spares a client with fewer unwritten bytes, so that slow clients cannot starve the others.
 const FREE_BYTES: usize = 64 << 10;
@@ -23,10 +24,10 @@ const REQUEST_BACKLOG_MAX: usize = 8 << 20;
 const PENDING_MAX: usize = 1_024;
 /// Every part of a write gets the stall timeout anew.
 const WRITE_BYTES: usize = 256 << 10;
-/// Frames per system call.
-const WRITE_FRAMES: usize = 256;
+/// Parts of frames per system call.
+const WRITE_PARTS: usize = 256;
 
-/// The unwritten frames, each with its share of the budget.
+/// The unwritten parts of frames. The last part of each holds the frame's share of the budget.
 type Queue = VecDeque<(Bytes, Option<OwnedSemaphorePermit>)>;
 
 /// A handle to a connection. Clones refer to the same one.
@@ -96,7 +97,7 @@ impl Link {
         request.opaque = state.last_opaque;
         state.pending.extend(response.map(|sender| (request.opaque, sender)));
         drop(state);
-        codec::encode(&request).is_ok_and(|bytes| self.enqueue(bytes))
+        self.enqueue(request) == Ok(true)
     }
 
     pub(super) fn budget(&self) -> &Arc<Budget> {
@@ -110,21 +111,28 @@ impl Link {
         }
     }
 
-    /// Queues an encoded frame. Aborts the connection if it has a backlog and the budget is exhausted.
-    pub(super) fn enqueue(&self, bytes: Bytes) -> bool {
-        let permit = Arc::clone(&self.0.budget.responses).try_acquire_many_owned(bytes.len() as u32).ok();
+    /// Queues a frame without copying its body, and returns whether the connection is still open. Aborts it if it has a
+    /// backlog and the budget is exhausted.
+    pub(super) fn enqueue(&self, frame: Frame) -> Result<bool, CodecError> {
+        let head = Bytes::from(codec::encode_head(&frame)?);
+        let len = head.len() + frame.body.len();
+        let permit = Arc::clone(&self.0.budget.responses).try_acquire_many_owned(len as u32).ok();
         if permit.is_none() && *self.0.backlog.borrow() > FREE_BYTES && !self.0.aborted.is_cancelled() {
             tracing::warn!("disconnected a remoting client that does not read its responses");
             self.abort();
         }
         let mut state = self.0.state.lock();
         if self.0.aborted.is_cancelled() {
-            return false;
+            return Ok(false);
         }
-        self.0.backlog.send_modify(|backlog| *backlog += bytes.len());
-        state.queue.push_back((bytes, permit));
+        self.0.backlog.send_modify(|backlog| *backlog += len);
+        if frame.body.is_empty() {
+            state.queue.push_back((head, permit));
+        } else {
+            state.queue.extend([(head, None), (frame.body, permit)]);
+        }
         self.0.enqueued.notify_one();
-        true
+        Ok(true)
     }
 
     pub(super) async fn backlog_below(&self, limit: usize) {
@@ -170,9 +178,9 @@ impl Link {
     async fn write_part(&self, output: &mut (impl AsyncWrite + Unpin), queue: &mut Queue) -> io::Result<()> {
         let mut total = 0;
         while total < WRITE_BYTES && !queue.is_empty() {
-            let frames: Vec<_> =
-                queue.iter().take(WRITE_FRAMES).map(|(bytes, _)| IoSlice::new(bytes)).collect();
-            let mut written = output.write_vectored(&frames).await?;
+            let parts: Vec<_> =
+                queue.iter().take(WRITE_PARTS).map(|(bytes, _)| IoSlice::new(bytes)).collect();
+            let mut written = output.write_vectored(&parts).await?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }

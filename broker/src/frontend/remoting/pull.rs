@@ -121,6 +121,8 @@ async fn encode(call: &Call, pull: &RemotingPull, pulled: Pulled) -> Result<Fram
         record::encode_readable(delivery, &topic.name, call, &mut body).await?;
         if before > 0 && body.len() > INFLATED_BYTES_MAX {
             body.truncate(before);
+            // An unwritten response keeps its buffer, but only its length counts against the budget.
+            body.shrink_to_fit();
             next_offset = delivery.queue_offset;
             break;
         }
