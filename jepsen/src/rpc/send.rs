@@ -71,23 +71,32 @@ impl Session {
         if let Some((producer, queue)) = self.remoting.as_ref().zip(self.target.remoting_queue(message)) {
             return producer.send(message.draft(true), queue).await;
         }
-        self.send_noting_reason(message, &mut None).await
+        self.send_noting_reason(message, None, &mut None).await
     }
 
     /// Like [`Self::send`], and sets `reason` if the broker says why the outcome cannot be known.
+    ///
+    /// With `mixed_with`, a copy for that topic precedes the message and takes the sequence before it. Its result is ignored.
     pub(crate) async fn send_noting_reason(
         &mut self,
         message: &Outgoing,
+        mixed_with: Option<&str>,
         reason: &mut Option<String>,
     ) -> Result<Receipt, RequestError> {
-        let request = self.send_request(message)?;
+        let request = self.send_request(message, mixed_with)?;
         let response = self.client.send_message(request).inspect_ok(|response| {
             *reason = response
                 .metadata()
                 .get(headers::REASON)
                 .and_then(|value| Some(value.to_str().ok()?.to_owned()));
         });
-        let response = with_timeout(response).await?;
+        let mut response = with_timeout(response).await?;
+        if mixed_with.is_some() && response.entries.len() == 2 {
+            response.entries.remove(0);
+            response.status.clone_from(&response.entries[0].status);
+            // It may concern only the other topic.
+            reason.take_if(|_| check(response.status.as_ref()).is_ok());
+        }
         check(response.status.as_ref())?;
         let malformed = |msg| RequestError::Unknown(Cause { code: "entries".into(), msg });
         let [entry] = <[_; 1]>::try_from(response.entries)
@@ -102,12 +111,23 @@ impl Session {
         Ok(Receipt { offset, handle })
     }
 
-    fn send_request(&self, outgoing: &Outgoing) -> Result<Request<SendMessageRequest>, RequestError> {
+    fn send_request(
+        &self,
+        outgoing: &Outgoing,
+        mixed_with: Option<&str>,
+    ) -> Result<Request<SendMessageRequest>, RequestError> {
         let queue = outgoing.native.map_or(0, |(queue, _)| queues::id(queue));
         let message = outgoing.draft(self.target.is_varied()).to_grpc(self.topic(), queue);
-        let mut request = self.request(SendMessageRequest { messages: vec![message] });
+        let copy = mixed_with.map(|name| {
+            let mut copy = message.clone();
+            name.clone_into(&mut copy.topic.get_or_insert_default().name);
+            copy
+        });
+        let mut request =
+            self.request(SendMessageRequest { messages: copy.into_iter().chain([message]).collect() });
         let metadata = request.metadata_mut();
-        if let Some((_, sequence)) = outgoing.native {
+        if let Some((_, mut sequence)) = outgoing.native {
+            sequence.first_sequence -= u64::from(mixed_with.is_some());
             metadata.insert(headers::PRODUCER, sequence.to_string().parse().map_err(RequestError::connect)?);
         }
         let queue = outgoing.native.map(|(queue, _)| queue).or(outgoing.broker_group_of);

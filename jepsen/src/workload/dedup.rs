@@ -21,7 +21,9 @@ use crate::history::topics::{Produce, Reason, Sequence, TopicOp};
 use crate::rpc::{Outgoing, RequestError};
 
 const PRODUCERS: [Style; 5] =
-    [Style::Native, Style::Native, Style::Restarting, Style::Ordinary, Style::Ordinary];
+    [Style::Native, Style::Mixing, Style::Restarting, Style::Ordinary, Style::Ordinary];
+/// The second topic of a mixed request. It need not exist.
+const OTHER_TOPIC: &str = "jepsen-other";
 /// Mean delay of the retry of an acknowledged send.
 const LATE: Duration = Duration::from_secs(4);
 /// Time after the first attempt at which retries end: half the window for ordinary clients.
@@ -77,10 +79,19 @@ impl Driver for Dedup {
 enum Style {
     /// Identifies a send by producer id, epoch and sequence number.
     Native,
+    /// Like `Native`, but half of the attempts also carry a message for another topic, for which it reserves a sequence.
+    Mixing,
     /// Like `Native`, but often starts a new epoch while the previous one still sends.
     Restarting,
     /// Identifies a send by client id and message id, as the official clients do.
     Ordinary,
+}
+
+impl Style {
+    /// Returns how many sequences are reserved before each message.
+    fn reserved(self) -> u64 {
+        u64::from(self == Self::Mixing)
+    }
 }
 
 /// A message with attempts to come.
@@ -136,15 +147,16 @@ impl Producer {
     }
 
     fn new_message(&mut self) -> Message {
-        self.counter += 1;
+        let reserved = self.style.reserved();
+        self.counter += 1 + reserved;
         let queue = self.client.choose_queue(&self.route.target.queues(QUEUES));
         let (random, restarts) = (&mut self.client.random, self.style == Style::Restarting);
         self.epoch += u32::from(restarts && random.random_bool(0.05));
         let epoch = self.epoch - u32::from(restarts && random.random_bool(0.2));
         let sequence = (self.style != Style::Ordinary).then(|| {
             let number = self.sequences.entry((epoch, queues::broker_group(queue))).or_default();
-            *number += 1;
-            Sequence { producer: self.id, epoch, number: *number, floor: *number }
+            *number += 1 + reserved;
+            Sequence { producer: self.id, epoch, number: *number, floor: *number - reserved }
         });
         let mid = format!("{}-{}", self.prefix, self.counter);
         Message {
@@ -167,7 +179,7 @@ impl Producer {
             .iter()
             .filter(|open| open.holds_floor && queues::broker_group(open.values.queue) == group);
         let open = open.filter_map(|open| open.values.sequence).filter(|open| open.epoch == sequence.epoch);
-        sequence.floor = open.map(|open| open.number).fold(sequence.floor, u64::min);
+        sequence.floor = open.map(|open| open.number - self.style.reserved()).fold(sequence.floor, u64::min);
     }
 
     /// Sends the message once and schedules its next attempt, if any. Returns whether it was acknowledged.
@@ -204,8 +216,11 @@ impl Producer {
         let op = |values| Payload::Topic(TopicOp::Produce(values));
         let process = self.client.begin(op(values.clone()), node);
         let mut reason = None;
+        let is_mixed = self.style == Style::Mixing && self.client.random.random_bool(0.5);
         let result = match self.connection.session(self.at, address, 0, &self.route.target).await {
-            Ok(session) => session.send_noting_reason(&outgoing, &mut reason).await,
+            Ok(session) => {
+                session.send_noting_reason(&outgoing, is_mixed.then_some(OTHER_TOPIC), &mut reason).await
+            }
             Err(error) => Err(error),
         };
         values.reason = match reason.as_deref() {
