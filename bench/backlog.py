@@ -64,7 +64,7 @@ def run(cluster: Cluster, directory: Path, count: int, scale: float) -> Sample:
     leader, follower = brokers[:2]
     live_sends = partial(measure, cluster, BY_NAME["open-loop"], WARM_UP_S, max(1, LIVE_S * scale))
     print(f"storing {count:,} messages", file=sys.stderr)
-    assert cluster.create_topic
+    assert cluster.create_topic and cluster.applied
     cluster.create_topic(TOPIC)
     with ExitStack() as stack:
         topic, start = connect(stack, leader), time.monotonic()
@@ -76,7 +76,7 @@ def run(cluster: Cluster, directory: Path, count: int, scale: float) -> Sample:
         lookup_ms = median(topic.look_up(random.randrange(count)) for _ in range(LOOKUPS))
     restarts_s, alone, beside = [], [], []
     for _ in range(REPEATS):
-        restarts_s.append(follower.restart_after_kill())
+        restarts_s.append(follower.restart_after_kill(cluster.applied))
         cluster.brokers = [broker.pid() for broker in brokers]
     for _ in range(REPEATS):
         alone.append(live_sends())

@@ -3,6 +3,7 @@
 import os
 import re
 import tomllib
+from collections.abc import Callable
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
@@ -40,13 +41,14 @@ class Broker:
 
         return float(wait_until(f"{self.name} to report {name}", values, POLL_S)[0])
 
-    def restart_after_kill(self) -> float:
+    def restart_after_kill(self, applied: Callable[[str], int]) -> float:
         """Return the seconds from the start of the new process until it is ready and has applied as much as before."""
-        applied = self.metric("raftmq_applied_index")
+        # The metrics are sampled only once a second, which is longer than a restart.
+        before = applied(self.name)
         cluster_script(self.directory, "kill", self.name)
         cluster_script(self.directory, "start", self.name, "--wait", "0")
         wait_until(f"{self.name} to be ready", lambda: self.get("admin_listen", "/readyz") is not None, POLL_S)
-        wait_until(f"{self.name} to apply its log", lambda: self.metric("raftmq_applied_index") >= applied, POLL_S)
+        wait_until(f"{self.name} to apply its log", lambda: applied(self.name) >= before, POLL_S)
         return age_seconds(self.pid())
 
     def evict_files(self) -> None:

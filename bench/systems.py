@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from cases import Options
 from processes import BenchError, Child, Command, free_ports, run, wait_until
@@ -36,6 +37,8 @@ class Cluster:
     # For the Java application.
     create_topic: Callable[[str], object] | None = None
     grpc_address: str = ""
+    # Returns the index that a node of the first broker group has applied.
+    applied: Callable[[str], int] | None = None
     # The servers' JVMs. They are warmed up once, and frozen with SIGSTOP between their turns.
     jvms: list[int] = field(default_factory=list)
     warm_up_floor_s: float = 0
@@ -115,9 +118,16 @@ def raftmq(site: Site, *, secure: bool = False) -> Cluster:
     admin = dict(word.split("=", 1) for word in exports if word != "export")
     driver = site.driver(site.mqbench, create_user(site, mqadmin, admin) if secure else None)
 
+    def broker_groups() -> Any:
+        return json.loads(run(*mqadmin, "status", "--json", check=False, env=admin) or "{}").get("broker_groups", [])
+
+    def applied(node: str) -> int:
+        members = (member for group in broker_groups()[:1] for member in group["members"])
+        return next((member.get("applied") or 0 for member in members if member["node"] == node), 0)
+
     def leaders_are_spread() -> bool:
         """Do at once what the brokers would do by themselves in the middle of a measurement."""
-        groups = json.loads(run(*mqadmin, "status", "--json", check=False, env=admin) or "{}").get("broker_groups", [])
+        groups = broker_groups()
         if len({group["leader"] for group in groups} - {None}) == site.broker_groups:
             return True
         for number, group in enumerate(groups, 1):
@@ -128,7 +138,7 @@ def raftmq(site: Site, *, secure: bool = False) -> Cluster:
     pids = {node["node"]: node["pid"] for node in json.loads(script("status", "--json", check=False))["nodes"]}
     return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES],
                    create_topic=lambda topic: run(*mqadmin, "updateTopic", "-t", topic, "-r", QUEUES, "-w", QUEUES, env=admin),
-                   grpc_address=endpoints["CLIENTS"])
+                   grpc_address=endpoints["CLIENTS"], applied=applied)
 
 
 def bare(site: Site) -> Cluster:
