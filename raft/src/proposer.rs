@@ -99,6 +99,8 @@ pub(crate) struct Proposer {
     pub limits: Limits,
     pub uncommitted: Arc<Uncommitted>,
     pub linger: Arc<Linger>,
+    /// Whether the CPUs were the limit for the last frame.
+    pub cpu_bound: Arc<AtomicBool>,
     /// The quorum counts as lost if it has not responded within this time.
     pub lease: Duration,
     /// Largest body of a frame.
@@ -122,6 +124,7 @@ impl Proposer {
             }
             pacing.wait(&self.raft, &self.log).await;
             let under_pressure = cpu_pressure::is_high();
+            self.cpu_bound.store(under_pressure, Ordering::Relaxed);
             let pipeline_after = if under_pressure { PIPELINE_AFTER_UNDER_PRESSURE } else { PIPELINE_AFTER };
             self.fill_batch(&mut queue, &mut requests, &in_flight, pipeline_after).await;
             if under_pressure && !queue.is_full(&self.limits) {

@@ -34,6 +34,11 @@ impl Replica<'_> {
         self.0.leads()
     }
 
+    /// Returns whether this member leads, and the CPUs limit its writes.
+    pub(crate) fn is_cpu_bound(self) -> bool {
+        self.0.raft.is_cpu_bound() && self.leads()
+    }
+
     pub(crate) fn node_id(self) -> u64 {
         self.0.raft.node_id()
     }

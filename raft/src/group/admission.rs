@@ -15,6 +15,13 @@ use crate::error::{Lost, ProposeError};
 use crate::proposer::{Claim, ProposalRequest, Proposed, has_quorum};
 
 impl RaftGroup {
+    /// Returns whether the CPUs were the limit when this member last proposed a frame.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_cpu_bound(&self) -> bool {
+        self.inner.cpu_bound.load(Ordering::Relaxed)
+    }
+
     /// Proposes `items` for `term`. They are stored in order in one frame, possibly batched with other
     /// proposals.
     ///

@@ -71,6 +71,7 @@ pub(crate) struct Inner {
     make_apply: MakeApply,
     uncommitted: Arc<Uncommitted>,
     linger: Arc<Linger>,
+    cpu_bound: Arc<AtomicBool>,
     /// Serializes start, restart in place and stop.
     lifecycle: tokio::sync::Mutex<()>,
     health: Mutex<Health>,
@@ -161,6 +162,7 @@ impl RaftGroup {
         let inner = Arc::new(Inner {
             uncommitted: Uncommitted::new(cx.config.limits.uncommitted_bytes as u64),
             linger: Arc::default(),
+            cpu_bound: Arc::default(),
             deps,
             transport,
             cx,

@@ -118,6 +118,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         limits: inner.cx.config.limits.clone(),
         uncommitted: inner.uncommitted.clone(),
         linger: inner.linger.clone(),
+        cpu_bound: inner.cpu_bound.clone(),
         body_limit,
         lease: inner.cx.config.timers.election_max,
         max_delay: inner.cx.config.timers.heartbeat,

@@ -65,7 +65,11 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
         has_warned: AtomicBool::new(false),
     };
     let mut order = Order::default();
-    server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut order)).await;
+    tokio::select! {
+        biased;
+        () = server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut order)) => {}
+        never = connection.sender.run() => match never {},
+    }
     drop((entry, open));
     if !stop.is_cancelled() {
         members::closed(&connection.call(Frame::request(request::UNREGISTER_CLIENT)), &connection.session)

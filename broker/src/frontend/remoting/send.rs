@@ -3,6 +3,10 @@
 mod decode;
 mod lanes;
 mod retries;
+mod waiting;
+
+use std::convert::Infallible;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use mq_protocol::message::id::offset_message_id;
@@ -14,18 +18,24 @@ use parking_lot::Mutex;
 pub(super) use self::decode::Header;
 use self::lanes::Lanes;
 use self::retries::Retries;
-use super::{Call, Result, transaction};
+use self::waiting::Waiting;
+use super::{Call, Port, Result, transaction};
 use crate::model::{BrokerError, ErrorCode, RecallRequest, SendResult, property, resource};
 use crate::service::sessions::Session;
 
 /// The sends of one connection.
 #[derive(Default)]
 pub(super) struct Sender {
-    lanes: Lanes,
+    lanes: Lanes<Waiting>,
     retries: Mutex<Retries>,
 }
 
 impl Sender {
+    /// Stores the queued sends.
+    pub(super) async fn run(&self) -> Infallible {
+        self.lanes.run().await
+    }
+
     /// Queues a send behind the connection's earlier ones to the same queue. The future must be polled to its end.
     pub(super) fn start(&self, mut call: Call, session: &Session) -> Result<BoxFuture<'_, Result<Frame>>> {
         let header = Header::parse(&call.request)?;
@@ -41,23 +51,24 @@ impl Sender {
                 }
             });
         }
-        let topic = send.topic.clone();
-        // Both copies of the call outlive the decoding, and neither needs the request's header fields.
+        let (topic, port) = (Arc::<str>::from(send.topic), Arc::clone(&call.port));
+        // A waiting send does not need its header fields.
         call.request = Frame::request(call.request.code);
-        let stored = self.lanes.push(call.clone(), send);
+        let (waiting, stored) = Waiting::new(call, send.messages);
+        self.lanes.push(&topic, send.queue, waiting);
         Ok(Box::pin(async move {
             let results = stored.await;
             if !self.retries.lock().end(attempt, results.is_ok()) {
                 return Err(BrokerError::Unknown { reason: "a retry of the send has replaced it" }.into());
             }
-            Ok(response(&call, &topic, &message_id, &results?))
+            Ok(response(&port, &topic, &message_id, &results?))
         }))
     }
 }
 
-fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) -> Frame {
+fn response(port: &Port, topic: &str, message_id: &str, results: &[SendResult]) -> Frame {
     let ids: Vec<_> =
-        results.iter().map(|result| offset_message_id(call.store_host(), result.physical_offset)).collect();
+        results.iter().map(|result| offset_message_id(port.store_host, result.physical_offset)).collect();
     let response = Frame::ok()
         .with("msgId", ids.join(","))
         .with("transactionId", message_id)
@@ -75,7 +86,7 @@ fn response(call: &Call, topic: &str, message_id: &str, results: &[SendResult]) 
     }
     response.with(
         "recallHandle",
-        recall_handle::encode(topic, call.broker_group(), &first.recall_handle, message_id),
+        recall_handle::encode(topic, &port.broker_group, &first.recall_handle, message_id),
     )
 }
 

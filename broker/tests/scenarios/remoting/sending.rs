@@ -42,7 +42,9 @@ async fn pipelined_sends_keep_their_order_through_a_follower_and_a_leader_change
     let sending = async {
         let mut opaques = Vec::new();
         for number in 0..count {
-            opaques.push(client.send(send("t", 2, number.to_string(), &[])).await.expect("open"));
+            opaques.push(
+                client.send(send("t", number as u32 % 3, number.to_string(), &[])).await.expect("open"),
+            );
             if number.is_multiple_of(burst) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -50,17 +52,17 @@ async fn pipelined_sends_keep_their_order_through_a_follower_and_a_leader_change
         opaques
     };
     let (opaques, ()) = tokio::join!(sending, make_leader(&configs, &brokers, 2));
-    for (offset, opaque) in opaques.into_iter().enumerate() {
+    for (number, opaque) in opaques.into_iter().enumerate() {
         let response = client.response(opaque).await.expect("a response");
         assert_eq!(
             (response.number("queueOffset"), response.number("queueId")),
-            (Ok(offset), Ok(2)),
+            (Ok(number / 3), Ok(number % 3)),
             "{response:?}"
         );
     }
     assert_eq!(
-        read(&mut client, "t", 2, count).await,
-        (0..count).map(|number| number.to_string()).collect::<Vec<_>>()
+        read(&mut client, "t", 2, count / 3).await,
+        (2..count).step_by(3).map(|number| number.to_string()).collect::<Vec<_>>()
     );
     stop(brokers).await;
 }
@@ -152,7 +154,7 @@ async fn invalid_send_fails_alone_with_its_value_and_limit() {
     let mut client = connect(&configs[0]).await;
     let long = "x".repeat(32_767);
     let cases = [
-        (send("t", 0, "ok", &[]), response::SUCCESS, ""),
+        (send("t", 1, "ok", &[]), response::SUCCESS, ""),
         (send("t", 0, "", &[]), response::SUCCESS, ""),
         (send("t", 0, "ok", &[]), response::SUCCESS, ""),
         (send("t", 0, "x", &[("TIMER_DELAY_SEC", "99999999")]), response::MESSAGE_ILLEGAL, "99999999 s"),

@@ -1,119 +1,290 @@
 //! Stores the sends of one connection to one queue in their order of arrival, also across forwarding and elections.
 //!
-//! A queue has one request to the service in progress. The sends that arrive meanwhile go together in the next one.
+//! A queue is part of at most one request to the service at a time. A request carries the waiting sends of a topic's
+//! queues that are part of no other.
+//!
+//! When the CPUs are the limit, a topic has one request at a time, and the next one briefly waits for the threads that the
+//! last has released. Fewer log entries and pulls then carry the same messages.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::Duration;
 
-use mq_remoting::{Rejection, response};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 
-use super::super::{Call, Failure, Result};
-use super::decode::Send;
-use crate::model::{BrokerError, Message, SendRequest, SendResult, resource};
 use crate::service::validate::MESSAGES_MAX;
 
 /// Sends are combined up to this size.
 const COMBINED_BYTES_MAX: usize = 1 << 20;
+/// A request of this size takes no further queue, so that large requests overlap.
+const FULL_BYTES: usize = 256 << 10;
+/// The longest wait for released threads. It is also limited to the duration of the last request.
+const LINGER_MAX: Duration = Duration::from_millis(10);
 
-struct Waiting {
-    call: Call,
-    messages: Vec<Message>,
-    result: oneshot::Sender<Result<Vec<SendResult>>>,
+/// A send in a lane.
+pub(super) trait Queued: Sized {
+    /// Returns its messages and bytes.
+    fn size(&self) -> (usize, usize);
+    /// Fails it if its deadline has passed or its result is no longer awaited.
+    fn unless_expired(self) -> Option<Self>;
+    /// Returns whether the CPUs limit the writes of its broker group.
+    fn is_cpu_bound(&self) -> bool;
+    /// Stores the sends of some queues in one request, and reports their results.
+    async fn store(topic: &str, queues: Vec<Vec<Self>>);
 }
 
-#[derive(Default)]
-struct Lane {
-    waiting: Mutex<VecDeque<Waiting>>,
-    /// Held by the request that is storing the oldest sends, which need not include its own.
-    turn: tokio::sync::Mutex<()>,
+/// The sends of one topic.
+struct Lane<S> {
+    /// The queues that are ready or part of a request, with their waiting sends.
+    queues: FxHashMap<u32, VecDeque<S>>,
+    /// The queues that have waiting sends and are part of no request.
+    ready: VecDeque<u32>,
+    /// Set while a request is about to take sends, or keeps others from starting.
+    is_claimed: bool,
+    /// How many more sends the next request waits for. Dropping the sender ends the wait.
+    expected: Option<(usize, oneshot::Sender<()>)>,
 }
 
-/// The queues with sends in progress, by topic and queue id.
-#[derive(Default)]
-pub(super) struct Lanes(Mutex<FxHashMap<(String, u32), Arc<Lane>>>);
+struct State<S> {
+    lanes: FxHashMap<Arc<str>, Lane<S>>,
+    /// The topics for which a request is to start.
+    claimed: Vec<Arc<str>>,
+}
 
-impl Lanes {
-    /// Queues a send, and returns a future of one result per message.
-    pub(super) fn push(
-        &self,
-        call: Call,
-        send: Send,
-    ) -> impl Future<Output = Result<Vec<SendResult>>> + use<'_> {
-        let key = (send.topic, send.queue);
-        let lane = Arc::clone(self.0.lock().entry(key.clone()).or_default());
-        let (result, mut receiver) = oneshot::channel();
-        lane.waiting.lock().push_back(Waiting { call, messages: send.messages, result });
-        async move {
-            let result = loop {
-                tokio::select! {
-                    biased;
-                    result = &mut receiver => break result,
-                    // Boxed, because most sends never run it.
-                    _turn = lane.turn.lock() => Box::pin(store(&key.0, lane.take())).await,
+/// The topics with sends in progress.
+pub(super) struct Lanes<S> {
+    state: Mutex<State<S>>,
+    claimed: Notify,
+}
+
+impl<S> Default for Lanes<S> {
+    fn default() -> Self {
+        let state = State { lanes: FxHashMap::default(), claimed: Vec::new() };
+        Self { state: Mutex::new(state), claimed: Notify::new() }
+    }
+}
+
+impl<S: Queued> Lanes<S> {
+    pub(super) fn push(&self, topic: &Arc<str>, queue: u32, send: S) {
+        self.update(topic, |lane| lane.push(queue, send));
+    }
+
+    /// Makes the requests. Polled after the connection's reader, it combines the sends of one read.
+    pub(super) async fn run(&self) -> Infallible {
+        let mut requests = FuturesUnordered::new();
+        loop {
+            requests.extend(self.state.lock().claimed.drain(..).map(|topic| self.request(topic)));
+            tokio::select! {
+                biased;
+                Some(()) = requests.next() => {}
+                () = self.claimed.notified() => {}
+            }
+        }
+    }
+
+    /// Changes a lane, and starts a request if one is then due.
+    fn update<T>(&self, topic: &Arc<str>, change: impl FnOnce(&mut Lane<S>) -> T) -> T {
+        let State { lanes, claimed } = &mut *self.state.lock();
+        let lane = lanes.entry(Arc::clone(topic)).or_insert_with(Lane::new);
+        let result = change(lane);
+        if !lane.is_claimed && !lane.ready.is_empty() {
+            lane.is_claimed = true;
+            claimed.push(Arc::clone(topic));
+            self.claimed.notify_one();
+        } else if !lane.is_claimed && lane.queues.is_empty() {
+            lanes.remove(topic);
+        }
+        result
+    }
+
+    async fn request(&self, topic: Arc<str>) {
+        let (queues, sends, is_exclusive) = self.update(&topic, |lane| {
+            let (queues, sends, is_full) = lane.take();
+            lane.is_claimed = !is_full && sends.iter().flatten().next().is_some_and(S::is_cpu_bound);
+            (queues, sends, lane.is_claimed)
+        });
+        let (count, started) = (sends.iter().map(Vec::len).sum(), Instant::now());
+        S::store(&topic, sends).await;
+        if is_exclusive && count > 1 {
+            let (arrived, all_arrived) = oneshot::channel();
+            self.update(&topic, |lane| lane.expected = Some((count, arrived)));
+            let _ = tokio::time::timeout(started.elapsed().min(LINGER_MAX), all_arrived).await;
+        }
+        self.update(&topic, |lane| {
+            queues.into_iter().for_each(|queue| lane.release(queue));
+            if is_exclusive {
+                (lane.is_claimed, lane.expected) = (false, None);
+            }
+        });
+    }
+}
+
+impl<S: Queued> Lane<S> {
+    fn new() -> Self {
+        Self { queues: FxHashMap::default(), ready: VecDeque::new(), is_claimed: false, expected: None }
+    }
+
+    fn push(&mut self, queue: u32, send: S) {
+        let add_queue = || {
+            self.ready.push_back(queue);
+            VecDeque::new()
+        };
+        self.queues.entry(queue).or_insert_with(add_queue).push_back(send);
+        self.expected.take_if(|(count, _)| {
+            *count -= 1;
+            *count == 0
+        });
+    }
+
+    /// Removes the oldest sends of ready queues that fit into one request. Returns the queues, the sends of each, and whether
+    /// the request is full.
+    fn take(&mut self) -> (Vec<u32>, Vec<Vec<S>>, bool) {
+        let (mut queues, mut sends) = (Vec::new(), Vec::new());
+        let (mut count, mut bytes, mut is_full) = (0, 0, false);
+        while !is_full && let Some(queue) = self.ready.pop_front() {
+            let (waiting, mut taken) = (self.queues.entry(queue).or_default(), Vec::new());
+            while let Some(next) = waiting.pop_front() {
+                let Some(next) = next.unless_expired() else { continue };
+                let (messages, size) = next.size();
+                is_full = count > 0 && (count + messages > MESSAGES_MAX || bytes + size > COMBINED_BYTES_MAX);
+                if is_full {
+                    waiting.push_front(next);
+                    break;
                 }
-            };
-            let mut lanes = self.0.lock();
-            if Arc::strong_count(&lane) == 2 {
-                lanes.remove(&key);
+                (count, bytes) = (count + messages, bytes + size);
+                taken.push(next);
             }
-            drop(lane);
-            result.unwrap_or_else(|_| Err(BrokerError::Unknown { reason: "the connection closed" }.into()))
+            is_full |= bytes >= FULL_BYTES;
+            if taken.is_empty() {
+                self.release(queue);
+            } else {
+                queues.push(queue);
+                sends.push(taken);
+            }
+        }
+        (queues, sends, is_full)
+    }
+
+    fn release(&mut self, queue: u32) {
+        if self.queues.get(&queue).is_some_and(|waiting| !waiting.is_empty()) {
+            self.ready.push_back(queue);
+        } else {
+            self.queues.remove(&queue);
         }
     }
 }
 
-impl Lane {
-    /// Removes the oldest sends that fit into one request, and fails those whose deadline has passed.
-    fn take(&self) -> Vec<Waiting> {
-        let (mut waiting, mut taken) = (self.waiting.lock(), Vec::new());
-        let (mut count, mut bytes) = (0, 0);
-        while let Some(next) = waiting.pop_front() {
-            if next.call.cx.respond_by() <= Instant::now() {
-                let remark = "timed out behind earlier sends to the same queue";
-                let _ = next.result.send(Err(Rejection::new(response::SYSTEM_BUSY, remark).into()));
-                continue;
-            }
-            count += next.messages.len();
-            bytes += next
-                .messages
-                .iter()
-                .map(|message| message.body.len() + message.properties.len())
-                .sum::<usize>();
-            if !taken.is_empty() && (count > MESSAGES_MAX || bytes > COMBINED_BYTES_MAX) {
-                waiting.push_front(next);
-                break;
-            }
-            taken.push(next);
-        }
-        taken
-    }
-}
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::rc::Rc;
 
-async fn store(topic: &str, sends: Vec<Waiting>) {
-    let Some(oldest) = sends.first() else { return };
-    let messages = sends.iter().flat_map(|send| send.messages.iter().cloned()).collect();
-    let (call, broker_group) = (&oldest.call, Some(oldest.call.broker_group().to_owned()));
-    let request = SendRequest { topic: resource("", topic), messages, broker_group, sequence: None };
-    match call.service().send(&call.cx, request).await {
-        Ok(results) => {
-            let mut results = results.into_iter();
-            for send in sends {
-                let own: Vec<_> = results.by_ref().take(send.messages.len()).collect();
-                let _ = send.result.send(own.into_iter().map(|result| Ok(result?)).collect());
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const COMMIT_MS: u64 = 20;
+
+    /// When each request started, in ms, and its sends by their position in the input.
+    type Requests = Vec<(u64, Vec<usize>)>;
+
+    struct Fake {
+        number: usize,
+        bytes: usize,
+        is_cpu_bound: bool,
+        start: Instant,
+        requests: Rc<RefCell<Requests>>,
+    }
+
+    impl Queued for Fake {
+        fn size(&self) -> (usize, usize) {
+            (1, self.bytes)
+        }
+
+        fn unless_expired(self) -> Option<Self> {
+            (self.bytes > 0).then_some(self)
+        }
+
+        fn is_cpu_bound(&self) -> bool {
+            self.is_cpu_bound
+        }
+
+        async fn store(_: &str, queues: Vec<Vec<Self>>) {
+            let Some(first) = queues.iter().flatten().next() else { return };
+            let numbers = queues.iter().flatten().map(|send| send.number).collect();
+            first.requests.borrow_mut().push((first.start.elapsed().as_millis() as u64, numbers));
+            tokio::time::sleep(Duration::from_millis(COMMIT_MS)).await;
+        }
+    }
+
+    /// Each send is its time of arrival in ms, its queue, its bytes (0 if it has expired) and whether the CPUs are the limit.
+    #[tokio::main(flavor = "current_thread", start_paused = true)]
+    async fn requests(sends: &[(u64, u32, usize, bool)]) -> Requests {
+        let (lanes, requests, start) = (Lanes::default(), Rc::default(), Instant::now());
+        let arrivals = async {
+            for (number, &(ms, queue, bytes, is_cpu_bound)) in sends.iter().enumerate() {
+                tokio::time::sleep_until(start + Duration::from_millis(ms)).await;
+                lanes.push(
+                    &"t".into(),
+                    queue,
+                    Fake { number, bytes, is_cpu_bound, start, requests: Rc::clone(&requests) },
+                );
+            }
+            tokio::time::sleep(Duration::from_secs(10)).await;
+        };
+        tokio::select! {
+            biased;
+            () = arrivals => assert!(lanes.state.lock().lanes.is_empty(), "an idle topic takes no memory"),
+            never = lanes.run() => match never {},
+        }
+        requests.take()
+    }
+
+    #[test]
+    fn only_a_busy_queue_waits() {
+        let sends = [(0, 0), (0, 1), (5, 0), (5, 2), (6, 1)].map(|(ms, queue)| (ms, queue, 1, false));
+        assert_eq!(requests(&sends), [(0, vec![0, 1]), (5, vec![3]), (20, vec![2, 4])]);
+    }
+
+    #[test]
+    fn cpu_bound_topic_waits_for_the_released_threads_but_not_for_long() {
+        let sends = [(0, 0), (0, 1), (5, 2), (22, 0), (24, 1), (45, 0), (75, 0)]
+            .map(|(ms, queue)| (ms, queue, 1, true));
+        assert_eq!(requests(&sends), [(0, vec![0, 1]), (24, vec![2, 3, 4]), (54, vec![5]), (75, vec![6])]);
+    }
+
+    #[test]
+    fn full_requests_overlap_even_if_cpu_bound() {
+        let sends = [0, 1, 0].map(|queue| (0, queue, FULL_BYTES, true));
+        assert_eq!(requests(&sends), [(0, vec![0, 2]), (0, vec![1])]);
+    }
+
+    proptest! {
+        #[test]
+        fn each_queue_is_stored_in_order_and_by_one_request_at_a_time(
+            mut sends in prop::collection::vec(
+                (0..150_u64, 0..4_u32, prop::sample::select(vec![0, 1, 1, 1, 200 << 10, 2 << 20]), any::<bool>()),
+                0..60,
+            ),
+        ) {
+            sends.sort_by_key(|send| send.0);
+            let requests = requests(&sends);
+            for (_, numbers) in requests.iter().filter(|(_, numbers)| numbers.len() > 1) {
+                prop_assert!(numbers.iter().map(|number| sends[*number].2).sum::<usize>() <= COMBINED_BYTES_MAX);
+            }
+            for queue in 0..4 {
+                let is_own = |number: &usize| sends[*number].1 == queue;
+                let own: Vec<_> = requests.iter().filter(|(_, numbers)| numbers.iter().any(is_own)).collect();
+                prop_assert!(own.windows(2).all(|pair| pair[0].0 + COMMIT_MS <= pair[1].0));
+                let stored = own.iter().flat_map(|(_, numbers)| numbers.iter().copied().filter(is_own));
+                prop_assert!(stored.eq((0..sends.len()).filter(is_own).filter(|number| sends[*number].2 > 0)));
             }
         }
-        // One invalid message must not fail the others.
-        Err(error)
-            if sends.len() > 1 && error.not_applied() && !Failure::from(error.clone()).is_transient() =>
-        {
-            for send in sends {
-                Box::pin(store(topic, vec![send])).await;
-            }
-        }
-        Err(error) => sends.into_iter().for_each(|send| drop(send.result.send(Err(error.clone().into())))),
     }
 }
