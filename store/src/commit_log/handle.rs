@@ -33,6 +33,8 @@ pub(crate) struct Shared {
     pub(super) physical_start: std::sync::atomic::AtomicU64,
     /// Serializes segment deletion.
     pub(super) deletion_lock: Mutex<()>,
+    /// Whether segments are deleted without pauses.
+    pub(super) needs_space: std::sync::atomic::AtomicBool,
     /// Serializes recording of corrupt ranges.
     pub(super) corruption_lock: Mutex<()>,
     pub(super) on_corruption: Mutex<Option<super::corruption::CorruptionCallback>>,
@@ -118,6 +120,7 @@ impl CommitLog {
             sync_times: Mutex::default(),
             physical_start: std::sync::atomic::AtomicU64::new(physical_start),
             deletion_lock: Mutex::new(()),
+            needs_space: false.into(),
             corruption_lock: Mutex::new(()),
             on_corruption: Mutex::new(None),
             #[cfg(any(test, feature = "testkit"))]

@@ -67,15 +67,15 @@ impl CommitLog {
                 tail.base = super::tail::Base { end: start, chain };
             }
         }
-        shared.segments.remove_below(start, || shared.tail.lock().stopping)?;
+        let hurry = || shared.needs_space.load(Ordering::Relaxed) || shared.tail.lock().stopping;
+        shared.segments.remove_below(start, hurry)?;
         super::sealed::remove(&shared.files, start)
     }
 
-    /// Returns whether [`Self::drop_below`] is running, so that files before the log's start may still take space.
+    /// While set, [`Self::drop_below`] frees space at once, even though that can stall the disk.
     #[doc(hidden)]
-    #[must_use]
-    pub fn is_deleting(&self) -> bool {
-        self.shared().deletion_lock.is_locked()
+    pub fn set_needs_space(&self, needs_space: bool) {
+        self.shared().needs_space.store(needs_space, Ordering::Relaxed);
     }
 
     fn header_at(&self, start: LogOffset) -> Result<Option<FrameHeader>> {

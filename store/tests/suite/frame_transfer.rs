@@ -309,25 +309,28 @@ fn only_purged_segments_are_deleted_and_durably() {
 }
 
 #[test]
-fn deleted_segment_shrinks_in_steps_unless_it_has_another_name() {
+fn deleted_segment_shrinks_in_steps_unless_it_has_another_name_or_space_is_short() {
     const SIZE: u64 = 16 << 20;
     let (dir, fs) = (tempfile::tempdir().expect("temp dir"), RecordingFs::new(Arc::new(OsFileSystem)));
     let (journal, config) =
         (fs.journal(), CommitLogConfig { segment_size: SIZE, frame_limit: 8 << 20, ..config() });
     let OpenLog { log, .. } = open_with(Arc::new(fs), dir.path(), config, None).expect("opens");
-    append(&log, (0..8).map(|index| entry(1, index, 5 << 20)).collect()).expect("appends");
+    append(&log, (0..11).map(|index| entry(1, index, 5 << 20)).collect()).expect("appends");
     let path = |number| dir.path().join(format!("commitlog/{:020}", number * SIZE));
     let (link, whole) = (dir.path().join("link"), OsFileSystem.len(&path(0)).expect("exists"));
     OsFileSystem.hard_link(&path(0), &link).expect("links");
-    purge(&log, EntryId::new(1, 6));
+    purge(&log, EntryId::new(1, 9));
     let before = journal.events().len();
     log.drop_below(LogOffset(2 * SIZE)).expect("drops");
-    let is_step =
-        |event: &&Event| matches!(event, Event::Begin(_, Op::Other("set_len", of)) if *of == path(1));
-    assert_eq!(journal.events()[before..].iter().filter(is_step).count(), 3);
+    log.set_needs_space(true);
+    log.drop_below(LogOffset(3 * SIZE)).expect("drops");
+    let steps = |number| {
+        let is_step = |event: &&Event| matches!(event, Event::Begin(_, Op::Other("set_len", of)) if *of == path(number));
+        journal.events()[before..].iter().filter(is_step).count()
+    };
+    assert_eq!([0, 1, 2].map(steps), [0, 3, 0]);
     assert_eq!(OsFileSystem.len(&link).expect("exists"), whole);
-    assert_eq!([0, 1, 2].map(|number| path(number).exists()), [false, false, true]);
-    assert!(!log.is_deleting());
+    assert_eq!([0, 1, 2, 3].map(|number| path(number).exists()), [false, false, false, true]);
 }
 
 /// Retention purges up to a segment's last entry and deletes up to its end.
