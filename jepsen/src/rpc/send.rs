@@ -92,10 +92,16 @@ impl Session {
         });
         let mut response = with_timeout(response).await?;
         if mixed_with.is_some() && response.entries.len() == 2 {
-            response.entries.remove(0);
+            let copy = response.entries.remove(0);
             response.status.clone_from(&response.entries[0].status);
             // It may concern only the other topic.
             reason.take_if(|_| check(response.status.as_ref()).is_ok());
+            if let Err(RequestError::Fail(cause)) = check(response.status.as_ref())
+                && !matches!(check(copy.status.as_ref()), Err(RequestError::Fail(_)))
+            {
+                // The copy may have raised the producer's floor.
+                return Err(RequestError::Unknown(cause));
+            }
         }
         check(response.status.as_ref())?;
         let malformed = |msg| RequestError::Unknown(Cause { code: "entries".into(), msg });

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mq_protocol::headers::{self, ProducerSequence};
+use mq_protocol::v2::MessageType;
 use rand::Rng;
 
 use super::client::{Connection, Route, WorkloadClient};
@@ -13,16 +14,16 @@ use super::driver::{Context, DRAIN_TIMEOUT, Driver, FINAL_OPERATIONS, PROBE_PROC
 use super::streak::Streak;
 use super::workers::{Worker, Workers};
 use super::{Workload, log, scanned};
-use crate::body;
 use crate::generator::{Pacer, pause};
 use crate::history::queues;
 use crate::history::record::{Kind, Payload};
 use crate::history::topics::{Produce, Reason, Sequence, TopicOp};
 use crate::rpc::{Outgoing, RequestError};
+use crate::{body, setup};
 
 const PRODUCERS: [Style; 5] =
     [Style::Native, Style::Mixing, Style::Restarting, Style::Ordinary, Style::Ordinary];
-/// The second topic of a mixed request. It need not exist.
+/// The second topic of a mixed request.
 const OTHER_TOPIC: &str = "jepsen-other";
 /// Mean delay of the retry of an acknowledged send.
 const LATE: Duration = Duration::from_secs(4);
@@ -49,6 +50,11 @@ struct Dedup {
 
 #[tonic::async_trait(?Send)]
 impl Driver for Dedup {
+    async fn set_up(&mut self, context: &Context) -> anyhow::Result<()> {
+        context.create_topic_and_groups().await?;
+        setup::typed_topic_and_groups(&context.cluster, OTHER_TOPIC, (QUEUES, MessageType::Normal), &[]).await
+    }
+
     fn start(&mut self, context: &Context) {
         self.running =
             Workers::start((0..).zip(PRODUCERS).map(|(index, style)| Producer::new(context, index, style)));
