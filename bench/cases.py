@@ -147,4 +147,6 @@ TARGETS = [
     *(Target(f"secure: {case.title}", case.name, "rate", "min", SECURE_LIMIT, ((case.name, "raftmq"),), "raftmq-secure")
       for case in CASES if "raftmq-secure" in case.systems),
 ]
-NO_SLOWER_THAN_PREVIOUS = [versus(case.name, "min" if case.metric == "rate" else "max", 1, "previous") for case in CASES]
+NO_SLOWER_THAN_PREVIOUS = [versus(case.name, "min" if case.metric == "rate" else "max", 1, "previous") for case in CASES] + [
+    Target(f"{case.title}: rate", case.name, "rate", "min", 1, ((case.name, "previous"),))
+    for case in CASES if case.name.startswith("growth-") and "in-flight" in case.options]

@@ -34,6 +34,7 @@ class Rounds:
         self.arguments, self.installed = arguments, installed
         self.samples: list[Sample] = []
         self.warm_ups: list[WarmUp] = []
+        self.refreshed: dict[tuple[str, str, int], float] = {}
 
     def run(self, suite: list[Turn]) -> None:
         frozen: dict[str, Cluster] = {}
@@ -79,7 +80,12 @@ class Rounds:
             small = warmup.loads(cluster, turn.cases[0], warmup.SMALL_BODY_BYTES)
             result = warmup.until_steady(lambda seconds: warmup.window(cluster, small, seconds), floor_s, factor)
             self.warm_ups.append({"system": turn.system, "client": turn.client} | result)
-        warmup.window(cluster, loads, warmup.REFRESH_S * factor)
+        for _ in range(warmup.REFRESHES_MAX):
+            rate = warmup.window(cluster, loads, warmup.REFRESH_S * factor)
+            first = self.refreshed.setdefault((turn.system, turn.client, turn.broker_groups), rate)
+            print(f"refreshed {turn.system}: {rate:,.0f} messages/s", file=sys.stderr)
+            if not cluster.jvms or rate >= warmup.REFRESHED_SHARE * first:
+                break
 
     def measure(self, cluster: Cluster, turn: Turn, round_number: int) -> None:
         for case in turn.cases:

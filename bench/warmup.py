@@ -16,6 +16,8 @@ GAIN_MAX = 1.03
 LIMIT_S = 360
 # Before every turn. New connections, and the timers that a freeze has delayed, take paths that are not compiled.
 REFRESH_S = 10
+# A refresh is repeated while its rate is below this share of the first turn's.
+REFRESHED_SHARE, REFRESHES_MAX = 0.9, 3
 # Compilation depends on the number of calls, not on bytes. At the full size, the load generator's warm-ups would fill the disk.
 SMALL_BODY_BYTES = 128
 
@@ -43,6 +45,6 @@ def until_steady(rate_of_window: Callable[[float], float], floor_s: float, facto
     """Run windows for at least `floor_s`, and then until the rate is steady or the limit is reached. `factor` scales all times."""
     rates: list[float] = []
     start = time.monotonic()
-    while (loaded_s := len(rates) * WINDOW_S) < floor_s or (loaded_s < LIMIT_S and not is_steady(rates)):
+    while (loaded_s := len(rates) * WINDOW_S) < floor_s or (max(loaded_s, (time.monotonic() - start) / factor) < LIMIT_S and not is_steady(rates)):
         rates.append(rate_of_window(WINDOW_S * factor))
     return {"seconds": time.monotonic() - start, "steady": is_steady(rates), "rates": rates}

@@ -353,8 +353,10 @@ func main() {
 	for range *connections {
 		r.producers = append(r.producers, connect(leader))
 	}
-	r.print(workload())
+	interval := workload()
+	// The harness kills this process once it has the result.
 	if err := admin.DeleteStream(context.Background(), name); err != nil {
 		log.Fatal(err)
 	}
+	r.print(interval)
 }
