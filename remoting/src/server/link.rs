@@ -112,9 +112,9 @@ impl Link {
     }
 
     /// Queues a frame without copying its body, and returns whether the connection is still open. Aborts it if it has a
-    /// backlog and the budget is exhausted.
+    /// backlog and the budget is exhausted. Spare capacity of the body is not counted.
     pub(super) fn enqueue(&self, frame: Frame) -> Result<bool, CodecError> {
-        let head = Bytes::from(codec::encode_head(&frame)?);
+        let head = Bytes::from(codec::encode_head(&frame)?.into_boxed_slice());
         let len = head.len() + frame.body.len();
         let permit = Arc::clone(&self.0.budget.responses).try_acquire_many_owned(len as u32).ok();
         if permit.is_none() && *self.0.backlog.borrow() > FREE_BYTES && !self.0.aborted.is_cancelled() {

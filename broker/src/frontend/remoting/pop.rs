@@ -160,7 +160,7 @@ async fn encode(call: &Call, topic: &str, popped: Popped) -> Result<Frame> {
             "msgOffsetInfo",
             per_queue(|offsets| Vec::from_iter(offsets.iter().map(u64::to_string)).join(",")),
         )
-        .with_body(body))
+        .with_body(body.into_boxed_slice()))
 }
 
 /// Adds the handle as a property. It replaces that of a received message that an application has sent on.

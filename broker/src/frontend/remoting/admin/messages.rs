@@ -56,6 +56,7 @@ pub(crate) async fn query(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     if body.is_empty() {
         return Err(missing().into());
     }
+    body.shrink_to_fit();
     // A search waits until the index covers everything that is stored.
     let indexed = (call.service().clock.wall_ms(), call.admin().indexed_offset(leader)?);
     let response =
