@@ -68,7 +68,8 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
     tokio::select! {
         biased;
         () = server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut order)) => {}
-        never = connection.sender.run() => match never {},
+        // Busy pulls can use up the task's whole budget. The sender's work is bounded by the sends that were read.
+        never = tokio::task::coop::unconstrained(connection.sender.run()) => match never {},
     }
     drop((entry, open));
     if !stop.is_cancelled() {

@@ -35,8 +35,8 @@ pub(super) trait Queued: Sized {
     fn unless_expired(self) -> Option<Self>;
     /// Returns whether the CPUs limit the writes of its broker group.
     fn is_cpu_bound(&self) -> bool;
-    /// Stores the sends of some queues in one request, and reports their results.
-    async fn store(topic: &str, queues: Vec<Vec<Self>>);
+    /// Stores sends in their order, and reports their results.
+    async fn store(topic: &str, sends: Vec<Self>);
 }
 
 /// The sends of one topic.
@@ -106,10 +106,10 @@ impl<S: Queued> Lanes<S> {
     async fn request(&self, topic: Arc<str>) {
         let (queues, sends, is_exclusive) = self.update(&topic, |lane| {
             let (queues, sends, is_full) = lane.take();
-            lane.is_claimed = !is_full && sends.iter().flatten().next().is_some_and(S::is_cpu_bound);
+            lane.is_claimed = !is_full && sends.first().is_some_and(S::is_cpu_bound);
             (queues, sends, lane.is_claimed)
         });
-        let (count, started) = (sends.iter().map(Vec::len).sum(), Instant::now());
+        let (count, started) = (sends.len(), Instant::now());
         S::store(&topic, sends).await;
         if is_exclusive && count > 1 {
             let (arrived, all_arrived) = oneshot::channel();
@@ -142,13 +142,13 @@ impl<S: Queued> Lane<S> {
         });
     }
 
-    /// Removes the oldest sends of ready queues that fit into one request. Returns the queues, the sends of each, and whether
+    /// Removes the oldest sends of ready queues that fit into one request. Returns the queues, the sends, and whether
     /// the request is full.
-    fn take(&mut self) -> (Vec<u32>, Vec<Vec<S>>, bool) {
+    fn take(&mut self) -> (Vec<u32>, Vec<S>, bool) {
         let (mut queues, mut sends) = (Vec::new(), Vec::new());
         let (mut count, mut bytes, mut is_full) = (0, 0, false);
         while !is_full && let Some(queue) = self.ready.pop_front() {
-            let (waiting, mut taken) = (self.queues.entry(queue).or_default(), Vec::new());
+            let (waiting, before) = (self.queues.entry(queue).or_default(), sends.len());
             while let Some(next) = waiting.pop_front() {
                 let Some(next) = next.unless_expired() else { continue };
                 let (messages, size) = next.size();
@@ -158,14 +158,13 @@ impl<S: Queued> Lane<S> {
                     break;
                 }
                 (count, bytes) = (count + messages, bytes + size);
-                taken.push(next);
+                sends.push(next);
             }
             is_full |= bytes >= FULL_BYTES;
-            if taken.is_empty() {
+            if sends.len() == before {
                 self.release(queue);
             } else {
                 queues.push(queue);
-                sends.push(taken);
             }
         }
         (queues, sends, is_full)
@@ -215,9 +214,9 @@ mod tests {
             self.is_cpu_bound
         }
 
-        async fn store(_: &str, queues: Vec<Vec<Self>>) {
-            let Some(first) = queues.iter().flatten().next() else { return };
-            let numbers = queues.iter().flatten().map(|send| send.number).collect();
+        async fn store(_: &str, sends: Vec<Self>) {
+            let Some(first) = sends.first() else { return };
+            let numbers = sends.iter().map(|send| send.number).collect();
             first.requests.borrow_mut().push((first.start.elapsed().as_millis() as u64, numbers));
             tokio::time::sleep(Duration::from_millis(COMMIT_MS)).await;
         }

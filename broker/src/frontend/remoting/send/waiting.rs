@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use futures::future::join_all;
 use mq_remoting::{Rejection, response};
 use tokio::sync::oneshot;
 
@@ -47,40 +46,33 @@ impl Queued for Waiting {
         self.call.service().replica(self.call.broker_group()).is_some_and(|replica| replica.is_cpu_bound())
     }
 
-    async fn store(topic: &str, queues: Vec<Vec<Self>>) {
-        let sends = || queues.iter().flatten();
-        let Some(call) = sends().map(|send| &send.call).min_by_key(|call| call.cx.deadline) else { return };
-        let mut messages = Vec::with_capacity(sends().map(|send| send.messages.len()).sum());
-        messages.extend(sends().flat_map(|send| &send.messages).cloned());
+    async fn store(topic: &str, mut sends: Vec<Self>) {
+        let Some(call) = sends.iter().map(|send| &send.call).min_by_key(|call| call.cx.deadline) else {
+            return;
+        };
+        let mut messages = Vec::with_capacity(sends.iter().map(|send| send.messages.len()).sum());
+        messages.extend(sends.iter().flat_map(|send| &send.messages).cloned());
         let broker_group = Some(call.broker_group().to_owned());
         let request = SendRequest { topic: resource("", topic), messages, broker_group, sequence: None };
         match call.service().send(&call.cx, request).await {
             Ok(results) => {
                 let mut results = results.into_iter();
-                for send in queues.into_iter().flatten() {
+                for send in sends {
                     let own: Vec<_> = results.by_ref().take(send.messages.len()).collect();
                     let _ = send.result.send(own.into_iter().map(|result| Ok(result?)).collect());
                 }
             }
-            // One invalid message must not fail the others.
+            // One invalid message must not fail the others. Halving isolates it with few log entries.
             Err(error)
-                if sends().count() > 1
-                    && error.not_applied()
-                    && !Failure::from(error.clone()).is_transient() =>
+                if sends.len() > 1 && error.not_applied() && !Failure::from(error.clone()).is_transient() =>
             {
-                if queues.len() > 1 {
-                    join_all(queues.into_iter().map(|sends| Box::pin(Self::store(topic, vec![sends])))).await;
-                } else {
-                    for send in queues.into_iter().flatten() {
-                        Box::pin(Self::store(topic, vec![vec![send]])).await;
-                    }
+                let later = sends.split_off(sends.len() / 2);
+                for half in [sends, later] {
+                    Box::pin(Self::store(topic, half)).await;
                 }
             }
             Err(error) => {
-                queues
-                    .into_iter()
-                    .flatten()
-                    .for_each(|send| drop(send.result.send(Err(error.clone().into()))));
+                sends.into_iter().for_each(|send| drop(send.result.send(Err(error.clone().into()))))
             }
         }
     }
