@@ -312,8 +312,10 @@ fn only_purged_segments_are_deleted_and_durably() {
 fn deleted_segment_shrinks_in_steps_unless_it_has_another_name_or_space_is_short() {
     const SIZE: u64 = 16 << 20;
     let (dir, fs) = (tempfile::tempdir().expect("temp dir"), RecordingFs::new(Arc::new(OsFileSystem)));
-    let (journal, config) =
-        (fs.journal(), CommitLogConfig { segment_size: SIZE, frame_limit: 8 << 20, ..config() });
+    let (journal, config) = (
+        fs.journal(),
+        CommitLogConfig { segment_size: SIZE, frame_limit: 8 << 20, write_batch_bytes: 8 << 20, ..config() },
+    );
     let OpenLog { log, .. } = open_with(Arc::new(fs), dir.path(), config, None).expect("opens");
     append(&log, (0..11).map(|index| entry(1, index, 5 << 20)).collect()).expect("appends");
     let path = |number| dir.path().join(format!("commitlog/{:020}", number * SIZE));
