@@ -208,7 +208,7 @@ impl<'a> Properties<'a> {
     /// Returns the value of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&'a str> {
-        self.values.iter().find(|(found, _)| *found == key).map(|(_, value)| *value)
+        self.values.binary_search_by_key(&key, |(found, _)| found).ok().map(|at| self.values[at].1)
     }
 
     /// Iterates over all properties in key order.
