@@ -18,6 +18,7 @@ use std::collections::BinaryHeap;
 use std::io::IoSlice;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Buf;
@@ -33,6 +34,8 @@ const ENTRY: usize = 16;
 const PER_BLOCK: u64 = ((BLOCK - 4) / ENTRY) as u64;
 /// Bytes written at once.
 const WRITE: usize = 256 * BLOCK;
+/// Bounds the memory of a file's [`Lookup::pivots`]. A run of the default size has fewer blocks.
+const PIVOTS_MAX: u64 = 512;
 
 const _: () = assert!(PER_BLOCK == 255);
 
@@ -83,8 +86,13 @@ impl Header {
         known.then_some(Self { segment, from, to, tail, chain, first, last, entries: buf.get_u64_le() })
     }
 
+    /// Returns the number of blocks with entries.
+    fn blocks(&self) -> u64 {
+        self.entries.div_ceil(PER_BLOCK)
+    }
+
     fn len(&self) -> u64 {
-        (1 + self.entries.div_ceil(PER_BLOCK)).saturating_mul(BLOCK as u64)
+        (1 + self.blocks()).saturating_mul(BLOCK as u64)
     }
 }
 
@@ -93,7 +101,40 @@ pub(super) struct IndexFile {
     pub path: PathBuf,
     pub header: Header,
     /// Created by the first lookup, and shared by all clones.
-    map: Arc<OnceLock<Option<Arc<dyn File>>>>,
+    lookup: Arc<OnceLock<Lookup>>,
+}
+
+#[derive(Debug)]
+struct Lookup {
+    map: Option<Arc<dyn File>>,
+    /// The hashes that the first steps of every binary search compare with, or 0 until their block has been read. The
+    /// first step is at 1, and step `n` is followed by `2n` or `2n + 1`.
+    pivots: Box<[AtomicU64]>,
+}
+
+impl Lookup {
+    fn new(map: Option<Arc<dyn File>>, header: &Header) -> Self {
+        let steps = (header.blocks() + 1).next_power_of_two().min(PIVOTS_MAX);
+        Self { map, pivots: (0..steps).map(|_| AtomicU64::new(0)).collect() }
+    }
+
+    /// Returns the number of the first entry in the first block that ends with `hash` or a higher one.
+    fn seek(&self, reader: &mut Reader, hash: u64) -> Result<u64, StoreError> {
+        let (mut low, mut high, mut step) = (0, reader.header.blocks(), 1);
+        while low < high {
+            let (middle, cached) = (low.midpoint(high), self.pivots.get(step));
+            let mut pivot = cached.map_or(0, |cached| cached.load(Ordering::Relaxed));
+            if pivot == 0 {
+                pivot = reader.entry(((middle + 1) * PER_BLOCK).min(reader.header.entries) - 1)?.hash;
+                if let Some(cached) = cached {
+                    cached.store(pivot, Ordering::Relaxed);
+                }
+            }
+            (low, high, step) =
+                if pivot < hash { (middle + 1, high, 2 * step + 1) } else { (low, middle, 2 * step) };
+        }
+        Ok(low * PER_BLOCK)
+    }
 }
 
 impl IndexFile {
@@ -110,7 +151,7 @@ impl IndexFile {
         if len != header.len() {
             return Err(corrupted(format!("{len} bytes for {} entries", header.entries)));
         }
-        Ok(Self { path: path.to_path_buf(), header, map: Arc::default() })
+        Ok(Self { path: path.to_path_buf(), header, lookup: Arc::default() })
     }
 
     pub fn open(&self, fs: &dyn FileSystem) -> Result<Reader, StoreError> {
@@ -128,11 +169,13 @@ impl IndexFile {
         if self.header.first > *seconds.end() || self.header.last < *seconds.start() {
             return Ok(Vec::new());
         }
-        let mut reader = match self.map.get_or_init(|| fs.map(&self.path)) {
+        let lookup = self.lookup.get_or_init(|| Lookup::new(fs.map(&self.path), &self.header));
+        let mut reader = match &lookup.map {
             Some(map) => Reader { file: Arc::clone(map), header: self.header, block: None },
             None => self.open(fs)?,
         };
-        let (mut low, mut high) = (0, self.header.entries);
+        let mut low = lookup.seek(&mut reader, hash)?;
+        let mut high = (low + PER_BLOCK).min(self.header.entries);
         while low < high {
             let middle = low + (high - low) / 2;
             if reader.entry(middle)?.hash < hash {
@@ -207,7 +250,7 @@ pub(super) fn write(
     tmp.push(".tmp");
     let write = |file: &dyn File| write_entries(file, header, entries);
     let header = replace_file_with(fs, path, Path::new(&tmp), OpenMode::Create, write)?;
-    Ok(IndexFile { path: path.to_path_buf(), header, map: Arc::default() })
+    Ok(IndexFile { path: path.to_path_buf(), header, lookup: Arc::default() })
 }
 
 /// Fills an empty file. Returns its header, which has the number of entries.
@@ -350,6 +393,37 @@ mod tests {
             }
             assert!(file.offsets(&OsFileSystem, 5, &(0..=u32::MAX)).expect("read").is_empty());
         }
+    }
+
+    fn written(dir: &Path, entries: &[IndexEntry]) -> IndexFile {
+        let mut source = entries.iter().copied().map(Ok);
+        write(&OsFileSystem, &dir.join("file"), header(entries), &mut source).expect("written")
+    }
+
+    #[test]
+    fn hash_that_spans_blocks_is_found_whole_also_beyond_the_pivots() {
+        let (dir, mut entries) = (tempfile::tempdir().expect("temp dir"), sample_entries(300_000));
+        entries.iter_mut().zip(0..).for_each(|(entry, n)| entry.hash = n / 700 * 2);
+        let file = written(dir.path(), &entries);
+        assert!(file.header.blocks() > 2 * PIVOTS_MAX);
+        let find = |hash| file.offsets(&OsFileSystem, hash, &(0..=u32::MAX)).expect("read");
+        for same in entries.chunks(700) {
+            assert!(find(same[0].hash).into_iter().eq(same.iter().map(|entry| entry.offset)));
+            assert_eq!(find(same[0].hash + 1), []);
+        }
+    }
+
+    #[test]
+    fn later_lookup_in_a_run_reads_only_the_block_of_its_hash() {
+        let (dir, entries) = (tempfile::tempdir().expect("temp dir"), sample_entries(70_000));
+        let file = written(dir.path(), &entries);
+        let find = |n: usize| file.offsets(&OsFileSystem, entries[n].hash, &(0..=u32::MAX));
+        find(3).expect("read");
+        let other_blocks = vec![0; file.header.len() as usize - 2 * BLOCK];
+        let raw = OsFileSystem.open(&file.path, OpenMode::ReadWrite).expect("open");
+        raw.write_at(&[IoSlice::new(&other_blocks)], 2 * BLOCK as u64).expect("written");
+        assert_eq!(find(30).expect("in the intact block"), [30, 31, 32].map(|n| entries[n].offset));
+        find(300).expect_err("in a corrupt block");
     }
 
     #[test]
