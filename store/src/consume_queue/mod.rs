@@ -16,6 +16,7 @@
 //!   lost data. Missing or corrupt units are rebuilt from the log before they are read (`verify.rs`).
 //! - Files of a deleted topic, or below a raised minimum, remain while a retained checkpoint needs them.
 
+mod delete;
 mod files;
 mod queue;
 mod table;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::files::{FileId, OpenFiles, byte_in_file, file_path, queue_dir, topic_dir};
+use super::files::{FileId, OpenFiles, byte_in_file, file_path};
 use super::queue::{CachedRead, Queue};
 use super::unit::Unit;
 use super::verify::{Missing, QueueRun, QueueSource};
@@ -338,38 +338,6 @@ impl QueueTable {
         }
         Ok(())
     }
-
-    /// Deletes the files that no retained checkpoint needs. `kept` yields each checkpoint's ranges.
-    pub(crate) fn delete_unneeded_files<'a>(
-        &self,
-        kept: impl Iterator<Item = &'a [QueueRange]>,
-    ) -> Result<(), StoreError> {
-        let kept: Vec<&[QueueRange]> = kept.collect();
-        let min_needed = |ranges: &&[QueueRange], id: &QueueId| {
-            let at = ranges.binary_search_by_key(id, |range| range.id).ok()?;
-            Some(ranges[at].min.0)
-        };
-        let mut writer = self.0.writer.lock();
-        let mut removed = std::mem::take(&mut writer.removed);
-        for id in removed.extract_if(.., |id| kept.iter().all(|ranges| min_needed(ranges, id).is_none())) {
-            self.0.delete_files(&mut writer, id)?;
-        }
-        writer.removed = removed;
-        for id in writer.trimmed.clone() {
-            let Some(queue) = self.0.queue(id) else {
-                writer.trimmed.remove(&id); // The whole queue is being deleted.
-                continue;
-            };
-            let (now, _) = queue.range();
-            // A checkpoint that does not list the queue replays it from offset 0, so it needs every file.
-            let needed = kept.iter().map(|ranges| min_needed(ranges, &id).unwrap_or(0)).min().unwrap_or(now);
-            truncate::remove_below(&self.0, id, needed.min(now))?;
-            if needed >= now {
-                writer.trimmed.remove(&id);
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Table {
@@ -387,22 +355,6 @@ impl Table {
         let queue = Arc::new(Queue::new(id, 0, 0));
         self.queues.write().insert(id, queue.clone());
         Ok(queue)
-    }
-
-    /// Deletes a queue's directory, and its topic's if that becomes empty.
-    fn delete_files(&self, writer: &mut Writer, id: QueueId) -> Result<(), StoreError> {
-        self.files.forget(id);
-        writer.unwritten.remove(&id);
-        writer.dirty.forget(&self.root, id);
-        let (queue, topic) = (queue_dir(&self.root, id), topic_dir(&self.root, id));
-        if self.fs.exists(&queue)? {
-            self.fs.remove_dir_all(&queue)?;
-        }
-        if self.fs.exists(&topic)? && self.fs.read_dir(&topic)?.is_empty() {
-            self.fs.remove_dir_all(&topic)?;
-            writer.dirty.directories.remove(&topic);
-        }
-        Ok(())
     }
 
     pub fn is_closed(&self) -> bool {

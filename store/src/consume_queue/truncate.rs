@@ -61,7 +61,7 @@ pub(super) fn find_queues(fs: &dyn FileSystem, root: &Path) -> Result<Vec<FoundQ
     Ok(found)
 }
 
-fn file_numbers(fs: &dyn FileSystem, root: &Path, id: QueueId) -> Result<Vec<u64>, StoreError> {
+pub(super) fn file_numbers(fs: &dyn FileSystem, root: &Path, id: QueueId) -> Result<Vec<u64>, StoreError> {
     let names = fs.read_dir(&queue_dir(root, id))?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| parse_file(name)).collect();
     numbers.sort_unstable();
@@ -243,20 +243,6 @@ fn truncate_found(
         }
     }
     Ok(truncated)
-}
-
-/// Deletes files entirely below `min`, except the last, whose name preserves the queue's offset.
-pub(super) fn remove_below(table: &Table, id: QueueId, min: u64) -> Result<(), StoreError> {
-    let numbers = file_numbers(table.fs.as_ref(), &table.root, id)?;
-    for number in numbers.iter().take(numbers.len().saturating_sub(1)) {
-        let file = FileId { queue: id, number: *number };
-        if file.first() + UNITS_PER_FILE > min {
-            break;
-        }
-        table.files.close(file);
-        table.fs.remove_file(&file_path(&table.root, file))?;
-    }
-    Ok(())
 }
 
 fn short_queue_error(table: &Table, id: QueueId, next: u64, min: u64, max: u64) -> StoreError {

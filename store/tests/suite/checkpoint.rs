@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use mq_store::fs::{File, HeldLock, OpenMode};
+use mq_store::consume_queue::UNITS_PER_FILE;
+use mq_store::fs::OpenMode;
 use mq_store::{
     Backend, CheckpointRecord, EntryId, FileSystem, LogOffset, OsFileSystem, QueueId, QueueOffset,
     QueueTable, Result, StateStore, StoreError, Unit, VoteRecord, WriteBatch,
 };
+
+use crate::support::stopping_fs::StoppingFs;
 
 const FAMILIES: &[&str] = &["next", "data"];
 const QUEUE: QueueId = QueueId { topic_id: 1, incarnation: 1, queue: 0 };
@@ -18,94 +20,6 @@ const QUEUE: QueueId = QueueId { topic_id: 1, incarnation: 1, queue: 0 };
 const BACKENDS: &[Backend] = &[Backend::Memory, Backend::Rocks];
 #[cfg(not(feature = "rocksdb"))]
 const BACKENDS: &[Backend] = &[Backend::Memory];
-
-/// Allows a number of mutating operations, then fails all others to simulate a crash.
-#[derive(Clone, Debug)]
-struct StoppingFs {
-    left: Arc<AtomicUsize>,
-}
-
-#[derive(Debug)]
-struct StoppingFile {
-    fs: StoppingFs,
-    file: Arc<dyn File>,
-}
-
-impl StoppingFs {
-    fn after(operations: usize) -> Arc<Self> {
-        Arc::new(Self { left: Arc::new(AtomicUsize::new(operations)) })
-    }
-
-    fn change(&self, path: &Path) -> Result<()> {
-        let previous = self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
-        previous.map(|_| ()).map_err(|_| StoreError::io("stopped", path, std::io::ErrorKind::Other.into()))
-    }
-}
-
-macro_rules! read {
-    (fn $name:ident($path:ident $(, $arg:ident: $kind:ty)*) -> $out:ty) => {
-        fn $name(&self, $path: &Path $(, $arg: $kind)*) -> Result<$out> {
-            OsFileSystem.$name($path $(, $arg)*)
-        }
-    };
-}
-
-macro_rules! change {
-    (fn $name:ident($path:ident $(, $arg:ident: $kind:ty)*) -> $out:ty) => {
-        fn $name(&self, $path: &Path $(, $arg: $kind)*) -> Result<$out> {
-            self.change($path)?;
-            OsFileSystem.$name($path $(, $arg)*)
-        }
-    };
-}
-
-impl FileSystem for StoppingFs {
-    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
-        if matches!(mode, OpenMode::Create | OpenMode::CreateNew) {
-            self.change(path)?;
-        }
-        Ok(Arc::new(StoppingFile { fs: self.clone(), file: OsFileSystem.open(path, mode)? }))
-    }
-    change!(fn create_dir_all(path) -> ());
-    change!(fn rename(path, to: &Path) -> ());
-    change!(fn remove_file(path) -> ());
-    change!(fn remove_dir_all(path) -> ());
-    change!(fn hard_link(path, to: &Path) -> ());
-    change!(fn copy(path, to: &Path) -> ());
-    change!(fn sync_dir(path) -> ());
-    read!(fn read_dir(path) -> Vec<String>);
-    read!(fn exists(path) -> bool);
-    read!(fn len(path) -> u64);
-    read!(fn lock(path) -> Box<dyn HeldLock>);
-}
-
-impl File for StoppingFile {
-    fn write_at(&self, parts: &[std::io::IoSlice<'_>], offset: u64) -> Result<()> {
-        self.fs.change(self.path())?;
-        self.file.write_at(parts, offset)
-    }
-    fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
-        self.file.read_at(buf, offset)
-    }
-    fn sync_data(&self) -> Result<()> {
-        self.fs.change(self.path())?;
-        self.file.sync_data()
-    }
-    fn sync_all(&self) -> Result<()> {
-        self.fs.change(self.path())?;
-        self.file.sync_all()
-    }
-    fn set_len(&self, len: u64) -> Result<()> {
-        self.fs.change(self.path())?;
-        self.file.set_len(len)
-    }
-    fn len(&self) -> Result<u64> {
-        self.file.len()
-    }
-    fn path(&self) -> &Path {
-        self.file.path()
-    }
-}
 
 #[derive(Debug)]
 struct Node {
@@ -134,10 +48,13 @@ fn open(fs: &Arc<dyn FileSystem>, dir: &Path, backend: Backend) -> Result<Node> 
     Ok(Node { store, queues })
 }
 
+fn unit(offset: u64) -> Unit {
+    Unit { offset: LogOffset(offset), size: 1, tag_hash: 0 }
+}
+
 /// Applies entry `index`, which adds one unit to the queue and one key to the state.
 fn apply(node: &Node, index: u64) -> Result<()> {
-    let unit = Unit { offset: LogOffset(index), size: 1, tag_hash: 0 };
-    node.queues.append(QUEUE, QueueOffset(index), unit)?;
+    node.queues.append(QUEUE, QueueOffset(index), unit(index))?;
     let mut batch = WriteBatch::new();
     batch.put(0, b"queue", &(index + 1).to_be_bytes());
     batch.put(1, &index.to_be_bytes(), b"value");
@@ -452,4 +369,62 @@ fn restart_restores_checkpointed_minimum_offset() {
     assert!(matches!(below, StoreError::BelowMinimum { minimum: QueueOffset(4), .. }), "{below}");
     queues.drop_below(LogOffset(1_000)).expect("everything");
     assert_eq!(queues.range(QUEUE), (QueueOffset(10), QueueOffset(10)), "offsets are not reused");
+}
+
+/// Runs `prepare` on a queue of three files that no checkpoint has, and takes a checkpoint. Calls `meanwhile` while the
+/// first file that this deletes is being freed. Returns the queue's remaining units and files.
+fn delete_files(prepare: impl Fn(&QueueTable), meanwhile: impl Fn(&QueueTable)) -> (Vec<Unit>, usize) {
+    let (dir, (fs, freed)) = (tempfile::tempdir().expect("temp dir"), StoppingFs::freeing());
+    let store = StateStore::open(os(), &dir.path().join("state"), FAMILIES, Backend::Memory).expect("state");
+    let uncached = mq_store::QueueConfig { hot_units: 0, ..Default::default() };
+    let node = Node {
+        store,
+        queues: QueueTable::open_with(fs, &dir.path().join("queues"), uncached).expect("queues"),
+    };
+    for at in 0..2 * UNITS_PER_FILE {
+        node.queues.append(QUEUE, QueueOffset(at), unit(at)).expect("append");
+    }
+    apply(&node, 2 * UNITS_PER_FILE).expect("apply");
+    prepare(&node.queues);
+    std::thread::scope(|scope| {
+        let checkpoint = scope.spawn(|| node.store.checkpoint(&node.queues, record(0)).expect("checkpoint"));
+        let first = freed.recv_timeout(mq_timing::DEADLINE).expect("a file is freed");
+        meanwhile(&node.queues);
+        node.queues.publish().expect("publish");
+        drop(first);
+        while !checkpoint.is_finished() {
+            drop(freed.recv_timeout(std::time::Duration::from_millis(1)));
+        }
+    });
+    node.queues.sync().expect("no deleted file is dirty");
+    let units = node.queues.read(QUEUE, node.queues.range(QUEUE).0, 10).expect("read");
+    (units, OsFileSystem.read_dir(&dir.path().join("queues/1-1/0")).map_or(0, |names| names.len()))
+}
+
+#[test]
+fn appends_continue_while_purged_queue_files_are_freed() {
+    let min = 2 * UNITS_PER_FILE;
+    let left = delete_files(
+        |queues| queues.drop_below(LogOffset(min)).expect("drop"),
+        |queues| queues.append(QUEUE, QueueOffset(min + 1), unit(min + 1)).expect("append"),
+    );
+    assert_eq!(left, (vec![unit(min), unit(min + 1)], 1));
+}
+
+#[test]
+fn appends_continue_while_a_deleted_topic_is_freed() {
+    let left = delete_files(
+        |queues| queues.remove(1, 1).expect("remove"),
+        |queues| queues.append(QueueId::new(2, 1, 0), QueueOffset(0), unit(0)).expect("append"),
+    );
+    assert_eq!(left, (vec![], 0));
+}
+
+#[test]
+fn deletion_spares_a_queue_that_the_replay_recreates_meanwhile() {
+    let left = delete_files(
+        |queues| queues.truncate(&BTreeMap::new()).expect("hide"),
+        |queues| queues.append(QUEUE, QueueOffset(0), unit(7)).expect("append"),
+    );
+    assert_eq!(left, (vec![unit(7)], 2));
 }

@@ -2,6 +2,7 @@
 
 pub mod history;
 pub mod model;
+pub mod stopping_fs;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
