@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -36,7 +37,7 @@ class Rounds:
         self.warm_ups: list[WarmUp] = []
         self.refreshed: dict[tuple[str, str, int], float] = {}
 
-    def run(self, suite: list[Turn]) -> None:
+    def run(self, suite: list[Turn], after_turn: Callable[[], None]) -> None:
         frozen: dict[str, Cluster] = {}
         with ExitStack() as whole_suite:
             java = None
@@ -61,6 +62,7 @@ class Rounds:
                         signal_jvms(cluster, signal.SIGSTOP)
                         frozen[turn.system] = cluster
                         whole_suite.push(this_turn.pop_all())
+                after_turn()
 
     def start(self, this_turn: ExitStack, turn: Turn) -> Cluster:
         stack, directory = this_turn.enter_context(workspace(self.arguments, turn.system))

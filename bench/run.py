@@ -59,6 +59,10 @@ def write(out: Path, about: dict[str, Any], samples: list[Sample], warm_ups: lis
     (out / "results.json").write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
     (out / "results.md").write_text(report.markdown(about, samples, warm_ups), encoding="utf-8")
     (out / "results.svg").write_text(plot.svg(samples), encoding="utf-8")
+
+
+def finish(out: Path, about: dict[str, Any], samples: list[Sample], warm_ups: list[WarmUp]) -> None:
+    write(out, about, samples, warm_ups)
     print(f"{report.summary(samples, warm_ups)}\n\nwrote results.json, results.md and results.svg to {out}")
 
 
@@ -67,7 +71,7 @@ def benchmark(arguments: argparse.Namespace) -> None:
     if arguments.render:
         try:
             results = json.loads(arguments.render.read_text(encoding="utf-8"))
-            write(arguments.out, results["run"], results["samples"], results.get("warm_ups", []))
+            finish(arguments.out, results["run"], results["samples"], results.get("warm_ups", []))
         except (ValueError, KeyError, TypeError) as error:
             raise BenchError(f"{arguments.render} is not a results.json: {error!r}") from error
         return
@@ -87,11 +91,11 @@ def benchmark(arguments: argparse.Namespace) -> None:
     rounds = Rounds(arguments, installed)
     try:
         for suite in selected:
-            rounds.run(suite)
+            rounds.run(suite, lambda: write(arguments.out, about, rounds.samples, rounds.warm_ups))
         about["complete"] = True
     finally:
         if rounds.samples:
-            write(arguments.out, about, rounds.samples, rounds.warm_ups)
+            finish(arguments.out, about, rounds.samples, rounds.warm_ups)
 
 
 if __name__ == "__main__":
