@@ -8,7 +8,7 @@
 //! Invariant: a segment's file and directory entry are durable before its first frame is written.
 
 mod lazy_file;
-mod reclaim;
+pub(crate) mod reclaim;
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -153,17 +153,22 @@ impl Segments {
         self.sync_dir()
     }
 
-    /// Durably deletes segments starting before `floor`, oldest first, and gradually unless `hurry` returns true. Open
-    /// readers and hard links are unaffected.
-    pub(crate) fn remove_below(&self, floor: LogOffset, hurry: impl Fn() -> bool) -> Result<()> {
+    /// Durably deletes segments starting before `floor`, oldest first. `reclaim` gets each file that has no reader and
+    /// no other hard link. Once `stopping` returns true, the remaining files are left to [`Self::open`].
+    pub(crate) fn remove_below(
+        &self,
+        floor: LogOffset,
+        mut reclaim: impl FnMut(&dyn File),
+        stopping: impl Fn() -> bool,
+    ) -> Result<()> {
         let removed: Vec<_> = self.all.write().extract_if(..floor.0, |_, _| true).collect();
         let removed: Vec<_> =
             removed.into_iter().map(|(_, segment)| (segment.base, Arc::downgrade(&segment.file))).collect();
-        for (base, readers) in removed {
+        for (base, readers) in removed.into_iter().take_while(|_| !stopping()) {
             let file = self.fs.open(&self.path(base), OpenMode::ReadWrite).ok();
             self.fs.remove_file(&self.path(base))?;
             if let Some(file) = file.filter(|file| readers.strong_count() == 0 && file.is_unlinked()) {
-                reclaim::shrink(&*file, &hurry);
+                reclaim(&*file);
             }
         }
         self.sync_dir()

@@ -159,7 +159,10 @@ fn spawn_tasks(
     if let Some(checkpoints) = checkpoints {
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         inner.clone().spawn_running(async move {
-            purge::follow(&inner.cx, &inner.retention, raft, log, checkpoints).await
+            tokio::join!(
+                purge::follow(&inner.cx, &inner.retention, raft, log, checkpoints),
+                purge::expire_transfers(&inner.cx)
+            );
         });
     }
     inner.spawn_running({
@@ -174,7 +177,7 @@ fn spawn_tasks(
     if inner.cx.endpoint.is_witness {
         let owner = inner.clone();
         inner.spawn_running(async move {
-            tokio::join!(witness::hand_over(&owner.cx), witness::log_space(&owner.cx));
+            tokio::join!(witness::hand_over(&owner.cx), witness::watch_space(&owner.cx));
         });
     }
     inner.spawn_running(fast_failover::watch(inner.cx.endpoint.clone(), raft.clone()));

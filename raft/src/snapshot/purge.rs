@@ -34,12 +34,7 @@ pub(crate) async fn follow(
     checkpoints: Arc<StateStore>,
 ) {
     let mut floors = retention.watch();
-    let mut idle_since = Instant::now();
     loop {
-        if let Err(error) = expire_staging(cx, &mut idle_since).await {
-            tracing::warn!(group = %cx.config.group, %error, "failed to delete an abandoned snapshot");
-        }
-        cx.endpoint.offers.release_expired();
         let floor = *floors.borrow_and_update();
         if let Some(floor) = floor
             && let Err(error) = purge_to_floor(cx, &raft, &log, &checkpoints, floor).await
@@ -54,6 +49,18 @@ pub(crate) async fn follow(
             changed = floors.changed() => if changed.is_err() { return },
             () = ticks::next(POLL_INTERVAL) => {}
         }
+    }
+}
+
+/// Releases the files of abandoned transfers, also while [`follow`] waits for a long deletion.
+pub(crate) async fn expire_transfers(cx: &Context) {
+    let mut idle_since = Instant::now();
+    loop {
+        if let Err(error) = expire_staging(cx, &mut idle_since).await {
+            tracing::warn!(group = %cx.config.group, %error, "failed to delete an abandoned snapshot");
+        }
+        cx.endpoint.offers.release_expired();
+        ticks::next(POLL_INTERVAL).await;
     }
 }
 

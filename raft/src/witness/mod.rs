@@ -124,11 +124,15 @@ pub(crate) fn promotion_lag(log: &CommitLog, mut limit: u64) -> u64 {
     limit
 }
 
-/// Logs when this witness runs out of disk space and recovers. Its host's own limits are lower.
-pub(crate) async fn log_space(cx: &Context) {
+/// Logs when this witness runs out of disk space and recovers, and meanwhile frees purged segments without pauses. Its
+/// host's own limits are lower.
+pub(crate) async fn watch_space(cx: &Context) {
     let (group, mut was_full) = (&cx.config.group, false);
     loop {
         let shortage = waiting_for_space(&cx.endpoint);
+        if let Some(log) = cx.log() {
+            log.set_needs_space(shortage.is_some());
+        }
         match (std::mem::replace(&mut was_full, shortage.is_some()), shortage) {
             (false, Some(reason)) => tracing::error!(%group, "waiting for {reason}"),
             (true, None) => tracing::info!(%group, "this witness has disk space again"),

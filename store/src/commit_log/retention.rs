@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use super::frame::FrameHeader;
 use super::handle::CommitLog;
 use crate::error::Result;
+use crate::segment::reclaim;
 use crate::{LogIndex, LogOffset, StoreError};
 
 impl CommitLog {
@@ -45,7 +46,7 @@ impl CommitLog {
     }
 
     /// Deletes the segments that end at or before `floor` and hold only durably purged entries. The new start
-    /// is persisted first, so a restart finishes an interrupted deletion. Blocks, for seconds per GiB.
+    /// is persisted first, so a restart finishes an interrupted deletion. Blocks, for up to half a minute per GiB.
     pub fn drop_below(&self, floor: LogOffset) -> Result<()> {
         let shared = self.shared();
         let _guard = shared.deletion_lock.lock();
@@ -67,9 +68,17 @@ impl CommitLog {
                 tail.base = super::tail::Base { end: start, chain };
             }
         }
-        let hurry = || shared.needs_space.load(Ordering::Relaxed) || shared.tail.lock().stopping;
-        shared.segments.remove_below(start, hurry)?;
+        let stopping = || shared.tail.lock().stopping;
+        let hurry = || shared.needs_space.load(Ordering::Relaxed) || stopping();
+        shared.segments.remove_below(start, reclaim::paced(|| self.end(), hurry), stopping)?;
         super::sealed::remove(&shared.files, start)
+    }
+
+    /// Returns whether the space of all segments below `floor` has been freed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_freed_below(&self, floor: LogOffset) -> bool {
+        self.physical_start() >= floor && !self.shared().deletion_lock.is_locked()
     }
 
     /// While set, [`Self::drop_below`] frees space at once, even though that can stall the disk.

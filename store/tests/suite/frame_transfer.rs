@@ -13,6 +13,7 @@ use mq_store::{
     LogOffset, MemoryState, PlacedEntry, StoreError,
 };
 
+use crate::support::stopping_fs::StoppingFs;
 use crate::support::{
     self, CHAIN_START, GROUP, OpenLog, append, config, entry, open, open_with, read_all, segment, wait,
 };
@@ -333,6 +334,28 @@ fn deleted_segment_shrinks_in_steps_unless_it_has_another_name_or_space_is_short
     assert_eq!([0, 1, 2].map(steps), [0, 3, 0]);
     assert_eq!(OsFileSystem.len(&link).expect("exists"), whole);
     assert_eq!([0, 1, 2, 3].map(|number| path(number).exists()), [false, false, false, true]);
+}
+
+#[test]
+fn running_deletion_counts_as_not_freed_and_a_stop_leaves_its_rest_to_the_next_start() {
+    let (dir, (fs, freed)) = (tempfile::tempdir().expect("temp dir"), StoppingFs::freeing());
+    let OpenLog { log, .. } = open_with(fs, dir.path(), config(), None).expect("opens");
+    append(&log, (0..40).map(|index| entry(1, index, 500)).collect()).expect("appends");
+    purge(&log, EntryId::new(1, 38));
+    let size = config().segment_size;
+    let floor = LogOffset(3 * size);
+    let exist =
+        || [0, 1, 2, 3].map(|number| dir.path().join(format!("commitlog/{:020}", number * size)).exists());
+    std::thread::scope(|scope| {
+        scope.spawn(|| log.drop_below(floor).expect("drops"));
+        let _first = freed.recv_timeout(mq_timing::DEADLINE).expect("a segment is freed");
+        assert_eq!((log.physical_start(), log.is_freed_below(floor)), (floor, false));
+        scope.spawn(|| log.stop());
+        log.watermark().wait(LogIndex(40)).expect_err("the writer stops");
+    });
+    assert_eq!(exist(), [false, true, true, true]);
+    let reopened = open_with(Arc::new(OsFileSystem), dir.path(), config(), None).expect("opens");
+    assert_eq!((exist(), reopened.log.is_freed_below(floor)), ([false, false, false, true], true));
 }
 
 /// Retention purges up to a segment's last entry and deletes up to its end.

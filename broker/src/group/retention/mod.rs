@@ -63,11 +63,7 @@ impl Retention {
         let mut interval = Duration::from_millis(group.configured_settings().retention.clean_interval_ms);
         while ticks::until_stopped(interval.min(SETTINGS_POLL_INTERVAL), &stop).await {
             if let Some(log) = group.raft.log() {
-                // Space that is freed late would make the leader purge more, or reject sends for longer.
-                log.set_needs_space(
-                    group.disk.used_percent() >= self.disk.clean_forcibly_percent
-                        || group.disk.admit().is_err(),
-                );
+                log.set_needs_space(policy::needs_space(&self.disk, group.disk.used_percent()));
             }
             let current = group.stored_settings();
             if current != stored {
@@ -174,14 +170,15 @@ impl Retention {
     ) -> RetentionInput {
         let status = group.raft.status();
         let window = Duration::from_secs(settings.wait_for_member_s);
-        let start = group.raft.log().map(|log| log.physical_start());
+        // Before the usage is read, which must include the space of that purge.
+        let last_purge_done = group.raft.log().is_some_and(|log| log.is_freed_below(view.floor().offset));
         RetentionInput {
             due_time: group.raft.due_time().max(view.due_time()),
             segments,
             log_end: status.log_end,
             min_matched: self.members.min_matched(&status, window),
             used_percent: self.members.max_used_percent(&status).max(group.disk.used_percent()),
-            last_purge_done: start.is_some_and(|start| start >= view.floor().offset),
+            last_purge_done,
         }
     }
 }

@@ -8,6 +8,8 @@ use crate::state::SealedSegment;
 
 /// Maximum segments purged per pass under disk pressure (RocketMQ's `deleteFileBatchMax`).
 const DISK_BATCH: usize = 10;
+/// Purged segments are freed without pauses from this many percentage points below a watermark.
+const HURRY_MARGIN_PERCENT: u64 = 5;
 const MS_PER_HOUR: u64 = 3_600_000;
 
 #[derive(Clone, Debug)]
@@ -75,6 +77,11 @@ pub fn decide(
     let replicated = input.segments.iter().take_while(|segment| segment.last <= input.min_matched).count();
     let count = if options.past_members { count } else { count.min(replicated) };
     (count > 0).then_some((count, reason))
+}
+
+/// Returns whether space that is freed late could make a leader purge more, or reject sends.
+pub(super) fn needs_space(disk: &DiskSection, used_percent: u64) -> bool {
+    used_percent + HURRY_MARGIN_PERCENT >= disk.clean_forcibly_percent.min(disk.refuse_percent)
 }
 
 fn expired(
@@ -223,5 +230,11 @@ mod tests {
         assert_eq!(decision(&retention, &RetentionInput { min_matched: LogIndex(9), ..input(6) }), None);
         let forced = PurgeOptions { any_hour: true, past_members: true };
         assert_eq!(decide(&retention, &disk, &behind, forced, &mut |_| false), Some((2, PurgeReason::Age)));
+    }
+
+    #[test]
+    fn purged_space_is_freed_before_the_disk_forces_another_purge() {
+        let disk = DiskSection::default();
+        assert_eq!([79, 80, 100].map(|used| needs_space(&disk, used)), [false, true, true]);
     }
 }
