@@ -20,6 +20,7 @@ pub mod item;
 mod log_index;
 mod position;
 pub mod rollback;
+mod search;
 pub mod seeded;
 mod segment;
 pub mod snapshot;

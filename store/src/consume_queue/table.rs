@@ -16,7 +16,11 @@ use super::writer::{Pending, Writer};
 use super::{QueueId, truncate};
 use crate::checkpoint::QueueRange;
 use crate::fs::{FileSystem, create_dir_durably};
+use crate::search::BlockSearch;
 use crate::{LogOffset, QueueOffset, StoreError};
+
+/// Units that one step of a search reads: about a page.
+const SEARCH_UNITS: usize = 200;
 
 /// Bounds of a [`QueueTable`].
 #[derive(Clone, Copy, Debug)]
@@ -137,18 +141,20 @@ impl QueueTable {
     /// Returns the queue offset of the unit with the given physical offset.
     pub fn find(&self, id: QueueId, offset: LogOffset) -> Result<Option<QueueOffset>, StoreError> {
         let (min, max) = self.range(id);
-        let (mut low, mut high) = (min.0, max.0);
-        // Units are sorted by physical offset.
-        while low < high {
-            let middle = low + (high - low) / 2;
-            match self.read(id, QueueOffset(middle), 1)?.first() {
-                Some(unit) if unit.offset == offset => return Ok(Some(QueueOffset(middle))),
-                Some(unit) if unit.offset < offset => low = middle + 1,
-                Some(_) => high = middle,
-                None => return Ok(None), // Deleted concurrently.
-            }
-        }
-        Ok(None)
+        let block_len = SEARCH_UNITS.min(self.0.config.read_units).max(1);
+        let start = |block| min.0 + block * block_len as u64;
+        let read = |block| self.read(id, QueueOffset(start(block)), block_len);
+        // Units are sorted by physical offset. There are none if the queue is deleted concurrently.
+        let block =
+            BlockSearch::new((max.0 - min.0).div_ceil(block_len as u64), offset.0).finish(|block| {
+                let units = read(block)?;
+                Ok(units
+                    .first()
+                    .zip(units.last())
+                    .map_or((0, u64::MAX), |(first, last)| (first.offset.0, last.offset.0)))
+            })?;
+        let found = read(block)?.binary_search_by_key(&offset, |unit| unit.offset);
+        Ok(found.ok().map(|at| QueueOffset(start(block) + at as u64)))
     }
 
     /// Raises each queue's minimum to [`QueueTable::first_at`]. Must be called on the apply thread with all

@@ -25,6 +25,7 @@ use bytes::Buf;
 
 use super::IndexEntry;
 use crate::fs::{File, FileSystem, OpenMode, replace_file_with};
+use crate::search::BlockSearch;
 use crate::{LogOffset, StoreError, checksum};
 
 const MAGIC: &[u8; 4] = b"MQIX";
@@ -120,20 +121,17 @@ impl Lookup {
 
     /// Returns the number of the first entry in the first block that ends with `hash` or a higher one.
     fn seek(&self, reader: &mut Reader, hash: u64) -> Result<u64, StoreError> {
-        let (mut low, mut high, mut step) = (0, reader.header.blocks(), 1);
-        while low < high {
-            let (middle, cached) = (low.midpoint(high), self.pivots.get(step));
-            let mut pivot = cached.map_or(0, |cached| cached.load(Ordering::Relaxed));
+        let (mut search, mut step) = (BlockSearch::new(reader.header.blocks(), hash), 1);
+        while let Some((middle, cached)) = search.middle().zip(self.pivots.get(step)) {
+            let mut pivot = cached.load(Ordering::Relaxed);
             if pivot == 0 {
-                pivot = reader.entry(((middle + 1) * PER_BLOCK).min(reader.header.entries) - 1)?.hash;
-                if let Some(cached) = cached {
-                    cached.store(pivot, Ordering::Relaxed);
-                }
+                (_, pivot) = reader.hashes(middle)?;
+                cached.store(pivot, Ordering::Relaxed);
             }
-            (low, high, step) =
-                if pivot < hash { (middle + 1, high, 2 * step + 1) } else { (low, middle, 2 * step) };
+            search.narrow(middle, pivot);
+            step = 2 * step + usize::from(pivot < hash);
         }
-        Ok(low * PER_BLOCK)
+        Ok(search.finish(|block| reader.hashes(block))? * PER_BLOCK)
     }
 }
 
@@ -217,6 +215,12 @@ pub(super) struct Reader {
 }
 
 impl Reader {
+    /// Returns the first and last hash of a block, counted from the first with entries.
+    fn hashes(&mut self, block: u64) -> Result<(u64, u64), StoreError> {
+        let end = ((block + 1) * PER_BLOCK).min(self.header.entries);
+        Ok((self.entry(block * PER_BLOCK)?.hash, self.entry(end - 1)?.hash))
+    }
+
     /// Returns entry `number`, which must be less than the header's `entries`.
     pub fn entry(&mut self, number: u64) -> Result<IndexEntry, StoreError> {
         let wanted = 1 + number / PER_BLOCK;

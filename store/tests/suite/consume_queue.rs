@@ -269,3 +269,20 @@ fn concurrent_readers_see_complete_prefixes() {
         assert!(reader.join().expect("no wrong unit") > 0);
     }
 }
+
+#[test]
+fn unit_is_found_by_its_physical_offset_from_the_minimum_to_the_cache() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let table = open(dir.path());
+    let find = |offset| table.find(QUEUE, LogOffset(offset)).expect("read").map(|at| at.0);
+    assert_eq!(find(0), None);
+    for (from, to) in [(0, 2_345), (2_345, 2_350)] {
+        append(&table, QUEUE, from, to);
+        table.publish_cached().expect("publish");
+    }
+    table.drop_below(unit(77).offset).expect("drop");
+    for at in 0..2_400 {
+        let offset = unit(at).offset.0;
+        assert_eq!((find(offset), find(offset + 1)), ((77..2_350).contains(&at).then_some(at), None));
+    }
+}
