@@ -140,6 +140,16 @@ impl QueueTable {
 
     /// Returns the queue offset of the unit with the given physical offset.
     pub fn find(&self, id: QueueId, offset: LogOffset) -> Result<Option<QueueOffset>, StoreError> {
+        loop {
+            match self.search(id, offset) {
+                // A concurrent purge has raised the minimum.
+                Err(StoreError::BelowMinimum { .. }) => {}
+                found => return found,
+            }
+        }
+    }
+
+    fn search(&self, id: QueueId, offset: LogOffset) -> Result<Option<QueueOffset>, StoreError> {
         let (min, max) = self.range(id);
         let block_len = SEARCH_UNITS.min(self.0.config.read_units).max(1);
         let start = |block| min.0 + block * block_len as u64;

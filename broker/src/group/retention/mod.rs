@@ -170,7 +170,7 @@ impl Retention {
     ) -> RetentionInput {
         let status = group.raft.status();
         let window = Duration::from_secs(settings.wait_for_member_s);
-        // Before the usage is read, which must include the space of that purge.
+        // Before the usage is read, because a deletion may end in between.
         let last_purge_done = group.raft.log().is_some_and(|log| log.is_freed_below(view.floor().offset));
         RetentionInput {
             due_time: group.raft.due_time().max(view.due_time()),
