@@ -78,7 +78,9 @@ impl FileSystem for StoppingFs {
 
 impl Drop for StoppingFile {
     fn drop(&mut self) {
-        if let Some(freeing) = self.fs.freeing.as_ref().filter(|_| self.file.is_unlinked()) {
+        // The sealer may still have a deleted segment open. Only the deletion itself must wait.
+        let is_sealer = std::thread::current().name() == Some("log-sealer");
+        if let Some(freeing) = self.fs.freeing.as_ref().filter(|_| !is_sealer && self.file.is_unlinked()) {
             let (end, ended) = channel();
             freeing.send(end).expect("the test is listening");
             assert_eq!(ended.recv_timeout(mq_timing::DEADLINE), Err(RecvTimeoutError::Disconnected));
