@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use mq_node::tls::NodeTls;
@@ -36,6 +37,8 @@ pub(crate) struct Peer {
     tls: NodeTls,
     heartbeat_link: LinkSlot,
     append_link: LinkSlot,
+    /// Bytes of the append requests of all groups that await their response.
+    pub unacknowledged: Arc<AtomicU64>,
 }
 
 /// A link, and the time at which it was opened.
@@ -140,6 +143,7 @@ impl Peers {
             tls: self.tls.clone(),
             heartbeat_link: Mutex::default(),
             append_link: Mutex::default(),
+            unacknowledged: Arc::default(),
         }))
     }
 }

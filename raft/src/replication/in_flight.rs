@@ -19,18 +19,20 @@ pub(super) struct InFlight {
     acknowledged: Notify,
     /// Unacknowledged bytes of all streams to this member, for status output.
     total: Arc<AtomicU64>,
+    /// Unacknowledged bytes of all groups that share the connection.
+    connection: Arc<AtomicU64>,
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         let pending: u64 = self.sent.get_mut().iter().map(|(_, bytes)| bytes).sum();
-        self.total.fetch_sub(pending, Ordering::Relaxed);
+        self.release(pending);
     }
 }
 
 impl InFlight {
-    pub(super) fn new(total: Arc<AtomicU64>) -> Self {
-        Self { sent: Mutex::default(), added: Notify::new(), acknowledged: Notify::new(), total }
+    pub(super) fn new(total: Arc<AtomicU64>, connection: Arc<AtomicU64>) -> Self {
+        Self { sent: Mutex::default(), added: Notify::new(), acknowledged: Notify::new(), total, connection }
     }
 
     /// Waits until the request fits within `limit` or nothing is in flight, then adds it.
@@ -42,6 +44,7 @@ impl InFlight {
                 if sent.is_empty() || pending + bytes <= limit {
                     sent.push_back((Instant::now(), bytes));
                     self.total.fetch_add(bytes, Ordering::Relaxed);
+                    self.connection.fetch_add(bytes, Ordering::Relaxed);
                     break;
                 }
             }
@@ -53,16 +56,20 @@ impl InFlight {
     /// Removes the oldest request.
     pub(super) fn acknowledge(&self) {
         if let Some((_, bytes)) = self.sent.lock().pop_front() {
-            self.total.fetch_sub(bytes, Ordering::Relaxed);
+            self.release(bytes);
         }
         self.acknowledged.notify_one();
     }
 
-    /// Returns when the oldest request was sent, and the time that all of them take on the slowest link.
+    fn release(&self, bytes: u64) {
+        self.total.fetch_sub(bytes, Ordering::Relaxed);
+        self.connection.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns when the oldest request was sent, and the time that the connection's requests take on the slowest link.
     pub(super) fn oldest(&self) -> Option<(Instant, Duration)> {
-        let sent = self.sent.lock();
-        let bytes: u64 = sent.iter().map(|(_, bytes)| bytes).sum();
-        sent.front().map(|(at, _)| (*at, Duration::from_millis(bytes * 1_000 / SLOWEST_LINK)))
+        let transfer = Duration::from_millis(self.connection.load(Ordering::Relaxed) * 1_000 / SLOWEST_LINK);
+        self.sent.lock().front().map(|(at, _)| (*at, transfer))
     }
 }
 
@@ -71,9 +78,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn transfer_time_includes_other_groups_on_the_connection() {
+        let connection = Arc::<AtomicU64>::default();
+        let [large, small] = std::array::from_fn(|_| InFlight::new(Arc::default(), connection.clone()));
+        let seconds = || small.oldest().map(|(_, transfer)| transfer.as_secs());
+        large.send(4 * SLOWEST_LINK, u64::MAX).await;
+        large.send(SLOWEST_LINK, u64::MAX).await;
+        assert_eq!(seconds(), None);
+        small.send(100, u64::MAX).await;
+        assert_eq!(seconds(), Some(5));
+        large.acknowledge();
+        assert_eq!(seconds(), Some(1));
+        drop(large);
+        assert_eq!(seconds(), Some(0));
+    }
+
+    #[tokio::test]
     async fn in_flight_bytes_are_bounded_and_oversized_request_is_sent_alone() {
         let total = Arc::new(AtomicU64::new(0));
-        let in_flight = Arc::new(InFlight::new(total.clone()));
+        let in_flight = Arc::new(InFlight::new(total.clone(), Arc::default()));
         let pending = || total.load(Ordering::Relaxed);
         in_flight.send(60, 100).await;
         in_flight.send(40, 100).await;

@@ -322,7 +322,8 @@ impl MemberClient {
         let peer = self.peer()?;
         let link = peer.append_link();
         let window = Arc::new(Semaphore::new(self.endpoint.append_window));
-        let in_flight = Arc::new(InFlight::new(self.endpoint.in_flight_to(self.target)));
+        let in_flight =
+            Arc::new(InFlight::new(self.endpoint.in_flight_to(self.target), peer.unacknowledged.clone()));
         // openraft's request streams to one member share a cursor. The connection polls a request stream after its
         // responses are dropped, and would take entries that the next stream then never sends.
         let without_link = link.is_none().then(|| peer.clone());

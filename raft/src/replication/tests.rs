@@ -140,7 +140,8 @@ async fn a_stream_through_grpc_ends_once_the_peer_has_a_link() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 
-    let (window, in_flight) = (Arc::new(Semaphore::new(10)), Arc::new(InFlight::new(Arc::default())));
+    let (window, in_flight) =
+        (Arc::new(Semaphore::new(10)), Arc::new(InFlight::new(Arc::default(), Arc::default())));
     let outgoing = fixture.client.outgoing(
         futures::stream::repeat(fixture.request()),
         window,
