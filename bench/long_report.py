@@ -76,8 +76,8 @@ def verdict_table(results: dict[str, Any]) -> str:
 
 def sustained_table(run: Sample) -> str:
     rows = [[i, number(minute["messages"] / minute["seconds"]), minute["p50_ms"], minute["p99_ms"], minute["max_ms"],
-             number(minute["broker_rss_mb"]), minute["errors"]] for i, minute in enumerate(run["minutes"], 1)]
-    return table(["Minute", "messages/s", "p50 ms", "p99 ms", "max ms", "peak broker RSS MB", "errors"], rows)
+             number(minute["broker_rss_mb"]), number(minute["steal_percent"]), minute["errors"]] for i, minute in enumerate(run["minutes"], 1)]
+    return table(["Minute", "messages/s", "p50 ms", "p99 ms", "max ms", "peak broker RSS MB", "steal % of a core", "errors"], rows)
 
 
 def backlog_table(runs: list[Sample]) -> str:

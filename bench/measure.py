@@ -5,7 +5,13 @@ import time
 from contextlib import ExitStack
 
 from cases import Case
-from processes import cpu_seconds, machine_cpu_seconds, peak_rss_bytes, reset_peak_rss
+from processes import (
+    cpu_seconds,
+    machine_cpu_seconds,
+    peak_rss_bytes,
+    reset_peak_rss,
+    steal_seconds,
+)
 from report import Sample
 from systems import Cluster
 
@@ -18,7 +24,7 @@ class Usage:
 
     def __init__(self, cluster: Cluster, clients: list[int]) -> None:
         self.cluster, self.clients = cluster, clients
-        self.start, self.machine = time.monotonic(), machine_cpu_seconds()
+        self.start, self.machine, self.steal = time.monotonic(), machine_cpu_seconds(), steal_seconds()
         self.before = {pid: cpu_seconds(pid) for pid in (*cluster.brokers, *cluster.name_servers, *cluster.proxies, *clients)}
         for pid in cluster.brokers:
             reset_peak_rss(pid)
@@ -32,6 +38,7 @@ class Usage:
             "client_cpu_s": client,
             "broker_cpu_percent": 100 * max(used[pid] for pid in self.cluster.brokers) / seconds,
             "other_cpu_percent": 100 * max(0, machine_cpu_seconds() - self.machine - sum(used.values())) / seconds,
+            "steal_percent": 100 * (steal_seconds() - self.steal) / seconds,
             "broker_rss_mb": max(peak_rss_bytes(pid) for pid in self.cluster.brokers) / 1e6,
         }
 

@@ -22,6 +22,7 @@ METRICS = {
     "broker_cpu_percent": "broker CPU % of a core",
     "broker_rss_mb": "peak broker RSS MB",
     "other_cpu_percent": "other CPU % of a core",
+    "steal_percent": "steal % of a core",
 }
 
 
