@@ -4,49 +4,67 @@
 import argparse
 import json
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 
+import application
 import harness
 import report
 import systems
-from cases import BOTH_RELEASES, BY_NAME, CASES, NO_SLOWER_THAN_PREVIOUS
+from cases import BOTH_RELEASES, CASES, NO_SLOWER_THAN_PREVIOUS
 from harness import absolute, bounded, matching
-from measure import measure
-from report import Sample
+from rounds import Rounds
+from schedule import Turn, in_rounds, suites
 
-# The others need a warm JVM or a new cluster for each sample.
-NAMES = [case.name for case in CASES if case.client == "own" and not case.growth]
-WARM_UP_S = 0.5
+# A growth case needs a new cluster for each sample.
+NAMES = [case.name for case in CASES if not case.growth]
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, epilog=f"cases: {', '.join(NAMES)}.")
     add = parser.add_argument
-    add("--cases", type=matching(NAMES), default="*", help="names or patterns, separated by commas (default: all)")
+    add("--cases", type=matching(NAMES), default=[case.name for case in CASES if case.client == "own" and not case.growth],
+        help="names or patterns, separated by commas (default: the load generator's)")
     add("--rounds", type=bounded(int, 1, 100), default=8, help="default: %(default)s")
     add("--duration", type=bounded(float, 0.1, 600), default=1.5, help="seconds of each window (default: %(default)s)")
+    add("--warm-up", type=bounded(float, 0, 600), default=0.5, help="seconds before each window (default: %(default)s)")
+    add("--jvm-warm-up", type=bounded(float, 0, 10), default=1, metavar="FACTOR", help="scales the Java application's warm-up (default: %(default)s)")
     add("--previous-bin", type=absolute, help="directory of the binaries to compare with (default: 0eff6656, built from the Git history)")
     harness.add_directories(parser)
     return parser.parse_args()
+
+
+def alternate(rounds: Rounds, turn: Turn) -> None:
+    """Run the cases of a turn on a cluster of each build."""
+    with ExitStack() as stack:
+        clusters = {system: rounds.start(stack, replace(turn, system=system)) for system in BOTH_RELEASES}
+        if java := rounds.start_application(stack, turn.client):
+            with java.connected(clusters[turn.system]) as driven:
+                rounds.warm_up(driven, turn, application.WARM_UP_FLOOR_S)
+        # The application's cases must follow each other.
+        for cases in [turn.cases] if java else [[case] for case in turn.cases]:
+            for number, window in in_rounds([replace(turn, system=system, cases=cases) for system in clusters], rounds.arguments.rounds):
+                cluster = clusters[window.system]
+                with java.connected(cluster) if java else nullcontext(cluster) as driven:
+                    rounds.measure(driven, window, number)
 
 
 def compare(arguments: argparse.Namespace) -> None:
     arguments.out.mkdir(parents=True, exist_ok=True)
     builds = {"raftmq": arguments.bin, "previous": arguments.previous_bin or systems.install("previous")}
     harness.check_directories(arguments, builds.values())
-    samples: list[Sample] = []
     about = harness.describe(arguments) | {"previous": str(builds["previous"]), "rounds": arguments.rounds, "seconds": arguments.duration}
-    with ExitStack() as stack:
-        clusters = {system: systems.raftmq(systems.Site(*stack.enter_context(harness.workspace(arguments, system)), build, arguments.mqbench, 1))
-                    for system, build in builds.items()}
-        for number in range(1, arguments.rounds + 1):
-            for name in arguments.cases:
-                for system in BOTH_RELEASES[::1 if number % 2 else -1]:
-                    sample = measure(clusters[system], BY_NAME[name], WARM_UP_S, arguments.duration)
-                    samples.append({"case": name, "system": system, "round": number} | sample)
-                    print(report.progress(samples[-1]), file=sys.stderr)
-            (arguments.out / "paired.json").write_text(json.dumps({"run": about, "samples": samples}, indent=1) + "\n", encoding="utf-8")
-    print(f"{report.target_table(samples, NO_SLOWER_THAN_PREVIOUS)}\n\nwrote paired.json to {arguments.out}")
+    turns = [turn for suite in suites(arguments.cases, ["raftmq"]) for turn in suite]
+    packages = {application.DRIVERS[turn.client].package for turn in turns if turn.client in application.DRIVERS}
+    rounds = Rounds(arguments, builds | {package: systems.install(package) for package in packages})
+    try:
+        for turn in turns:
+            alternate(rounds, turn)
+    finally:
+        if rounds.samples:
+            results = {"run": about, "samples": rounds.samples, "warm_ups": rounds.warm_ups}
+            (arguments.out / "paired.json").write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+    print(f"{report.target_table(rounds.samples, NO_SLOWER_THAN_PREVIOUS)}\n\nwrote paired.json to {arguments.out}")
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ import report
 import systems
 import warmup
 from application import Application
+from cases import Client
 from harness import workspace
 from measure import measure
 from processes import BenchError
@@ -40,9 +41,7 @@ class Rounds:
     def run(self, suite: list[Turn], after_turn: Callable[[], None]) -> None:
         frozen: dict[str, Cluster] = {}
         with ExitStack() as whole_suite:
-            java = None
-            if (client := suite[0].client) in application.DRIVERS:
-                java = Application(*whole_suite.enter_context(workspace(self.arguments, "application")), client, self.installed)
+            java = self.start_application(whole_suite, suite[0].client)
             client_floor_s = application.WARM_UP_FLOOR_S if java else 0
             for number, turn in in_rounds(suite, self.arguments.rounds):
                 with ExitStack() as this_turn:
@@ -63,6 +62,11 @@ class Rounds:
                         frozen[turn.system] = cluster
                         whole_suite.push(this_turn.pop_all())
                 after_turn()
+
+    def start_application(self, stack: ExitStack, client: Client) -> Application | None:
+        if client not in application.DRIVERS:
+            return None
+        return Application(*stack.enter_context(workspace(self.arguments, "application")), client, self.installed)
 
     def start(self, this_turn: ExitStack, turn: Turn) -> Cluster:
         stack, directory = this_turn.enter_context(workspace(self.arguments, turn.system))
