@@ -21,6 +21,10 @@ pub(crate) enum Identity {
         name: String,
         reason: &'static str,
     },
+    /// The request arrived before the first table of users.
+    Unchecked {
+        name: String,
+    },
     /// The account as it was when the signature was verified.
     User(Arc<Account>),
     Node,
@@ -44,7 +48,7 @@ impl Caller {
     pub(crate) fn name(&self) -> &str {
         match &self.identity {
             Identity::Anonymous => ":anonymous",
-            Identity::Unverified { name, .. } => name,
+            Identity::Unverified { name, .. } | Identity::Unchecked { name } => name,
             Identity::User(account) => &account.name,
             Identity::Node => ":node",
         }

@@ -98,7 +98,8 @@ impl Guard {
         if name.is_empty() || !self.is_enabled() {
             return Caller::anonymous(address);
         }
-        let account = self.table.load().as_ref().and_then(|table| table.accounts.get(name).cloned());
+        let table = self.table.load();
+        let account = table.as_ref().and_then(|table| table.accounts.get(name).cloned());
         let is_verified = verifies(account.as_ref().map_or(&self.placeholder, |account| &account.key));
         let identity = match account {
             Some(account) if is_verified => Identity::User(account),
@@ -106,7 +107,10 @@ impl Guard {
             // It may be a secret in the wrong place.
             None => {
                 let name = format!("{}...", &name[..name.floor_char_boundary(4.min(name.len() / 2))]);
-                Identity::Unverified { name, reason: "unknown access key" }
+                match *table {
+                    Some(_) => Identity::Unverified { name, reason: "unknown access key" },
+                    None => Identity::Unchecked { name },
+                }
             }
         };
         Caller { identity, address }
@@ -211,10 +215,11 @@ impl Guard {
             Identity::Anonymous => {
                 return Err(Unauthenticated.because("the request has no access key and signature"));
             }
-            Identity::Unverified { .. } | Identity::User(_) => {}
+            Identity::Unverified { .. } | Identity::Unchecked { .. } | Identity::User(_) => {}
         }
         let table = self.table.load();
-        let Some(table) = table.as_ref() else {
+        let Some(table) = table.as_ref().filter(|_| !matches!(caller.identity, Identity::Unchecked { .. }))
+        else {
             return Err(Unavailable.because("this node has not yet loaded the users from the name servers"));
         };
         let Identity::User(verified) = &caller.identity else {

@@ -149,6 +149,15 @@ fn roles_are_enforced_by_mode() {
 }
 
 #[test]
+fn a_request_that_overlaps_the_first_table_can_be_retried() {
+    let guard = empty_guard(AuthMode::Required, true);
+    let early = sign_in(&guard, "secret");
+    guard.install(&table(user(&[])));
+    assert_eq!(denied(&guard, &early, &Requirement::USER), Some(Unavailable));
+    assert_eq!(denied(&guard, &sign_in(&guard, "secret"), &Requirement::USER), None);
+}
+
+#[test]
 fn every_kind_of_revocation_ends_a_wait() {
     let allowed = || user(&["allow pub Topic:t"]);
     let mut unknown_rule = allowed();
