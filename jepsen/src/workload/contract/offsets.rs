@@ -225,7 +225,22 @@ pub(super) async fn start_by_time(c: &mut Actor) -> Step {
     }
     let pull = Pull { remoting: true, batch: 32, ..Pull::default() };
     let start = c.progress().await?.queues.get(1).map_or(0, |queue| queue.consumer_offset);
-    c.expect_pulled(Pull { queue: 1, offset: start.saturating_sub(2), ..pull }).await?;
+    let early = Pull { queue: 1, offset: start.saturating_sub(2), ..pull };
+    if c.context.cluster.timeline.rewinds() > 0 {
+        // On another connection than that of the query, the offset may date from before the recovery.
+        let first = c.pull(early).await?;
+        if first.moved {
+            require!(
+                first.next <= early.offset,
+                "lost",
+                "a start at {} was moved to {}",
+                early.offset,
+                first.next
+            );
+            return Err(Stop::Abandoned("a recovery has moved the start back".into()));
+        }
+    }
+    c.expect_pulled(early).await?;
     let late = c.pull(Pull { offset: 5, ..pull }).await?;
     require!(
         late.moved && late.next <= 3,

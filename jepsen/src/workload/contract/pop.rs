@@ -29,7 +29,7 @@ async fn prepare(c: &mut Actor, queues: u32, ordered: bool) -> Step {
 }
 
 fn any_pop(c: &mut Actor, batch: usize) -> Frame {
-    let (invisible, poll) = (c.pick(&[HOLD, 2 * HOLD]), Duration::from_millis(c.pick(&[400, 600])));
+    let (invisible, poll) = (c.pick(&[HOLD / 2, HOLD]), Duration::from_millis(c.pick(&[400, 600])));
     pop_request(&c.group, &c.topic, batch, invisible, poll)
 }
 
