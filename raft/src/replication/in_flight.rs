@@ -68,8 +68,10 @@ impl InFlight {
 
     /// Returns when the oldest request was sent, and the time that the connection's requests take on the slowest link.
     pub(super) fn oldest(&self) -> Option<(Instant, Duration)> {
+        // Locked first, so that the count includes the request that is returned.
+        let sent = self.sent.lock();
         let transfer = Duration::from_millis(self.connection.load(Ordering::Relaxed) * 1_000 / SLOWEST_LINK);
-        self.sent.lock().front().map(|(at, _)| (*at, transfer))
+        sent.front().map(|(at, _)| (*at, transfer))
     }
 }
 
