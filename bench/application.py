@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from cases import Client
 from processes import START_TIMEOUT_S, Child
+from schedule import Turn
 from systems import Cluster, resident
 
 # As in ApplicationDriver.java.
@@ -22,6 +23,11 @@ class Driver(NamedTuple):
 
 
 DRIVERS: dict[Client, Driver] = {"remoting": Driver("rocketmq", "RemotingDriver"), "grpc": Driver("grpc", "GrpcDriver")}
+
+
+def packages(turns: list[Turn]) -> list[str]:
+    """Return the packages of the Java clients that the turns use."""
+    return sorted({DRIVERS[turn.client].package for turn in turns if turn.client in DRIVERS})
 
 
 class Application:

@@ -37,10 +37,11 @@ def parse_arguments() -> argparse.Namespace:
 def alternate(rounds: Rounds, turn: Turn) -> None:
     """Run the cases of a turn on a cluster of each build."""
     with ExitStack() as stack:
-        clusters = {system: rounds.start(stack, replace(turn, system=system)) for system in BOTH_RELEASES}
         if java := rounds.start_application(stack, turn.client):
-            with java.connected(clusters[turn.system]) as driven:
+            # On a cluster of its own, so that both builds start with the same data.
+            with ExitStack() as temporary, java.connected(rounds.start(temporary, turn)) as driven:
                 rounds.warm_up(driven, turn, application.WARM_UP_FLOOR_S)
+        clusters = {system: rounds.start(stack, replace(turn, system=system)) for system in BOTH_RELEASES}
         # The application's cases must follow each other.
         for cases in [turn.cases] if java else [[case] for case in turn.cases]:
             for number, window in in_rounds([replace(turn, system=system, cases=cases) for system in clusters], rounds.arguments.rounds):
@@ -55,8 +56,7 @@ def compare(arguments: argparse.Namespace) -> None:
     harness.check_directories(arguments, builds.values())
     about = harness.describe(arguments) | {"previous": str(builds["previous"]), "rounds": arguments.rounds, "seconds": arguments.duration}
     turns = [turn for suite in suites(arguments.cases, ["raftmq"]) for turn in suite]
-    packages = {application.DRIVERS[turn.client].package for turn in turns if turn.client in application.DRIVERS}
-    rounds = Rounds(arguments, builds | {package: systems.install(package) for package in packages})
+    rounds = Rounds(arguments, builds | {package: systems.install(package) for package in application.packages(turns)})
     try:
         for turn in turns:
             alternate(rounds, turn)

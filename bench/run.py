@@ -8,12 +8,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+import application
 import harness
 import network
 import plot
 import report
 import systems
-from application import DRIVERS
 from cases import ALL_RAFTMQ, BY_NAME, NO_SLOWER_THAN_PREVIOUS, SYSTEMS
 from harness import absolute, bounded, matching
 from processes import BenchError
@@ -44,7 +44,7 @@ def prepare(arguments: argparse.Namespace, turns: list[Turn]) -> dict[str, Path]
         raise BenchError("none of the selected cases runs on the selected systems")
     given = {"raftmq": arguments.bin, "raftmq-secure": arguments.bin, "previous": arguments.previous_bin, "bare": arguments.mqbench.parent}
     harness.check_directories(arguments, [given[system] for system in ALL_RAFTMQ if system in needed and given[system]])
-    needed |= dict.fromkeys(DRIVERS[turn.client].package for turn in turns if turn.client in DRIVERS)
+    needed |= dict.fromkeys(application.packages(turns))
     return {name: given.get(name) or systems.install(name) for name in needed}
 
 
