@@ -49,6 +49,8 @@ struct Batch {
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     sealer: Sealer,
+    /// Full segments that the flushed watermark may not cover yet, because an append continues in a later segment.
+    full: Vec<LogOffset>,
     marker: FlushMarker,
     ahead: ZeroAhead,
     number: BatchNumber,
@@ -71,6 +73,7 @@ impl Writer {
         Self {
             shared,
             sealer,
+            full: Vec::new(),
             marker,
             ahead,
             number: last,
@@ -257,6 +260,9 @@ impl Writer {
             tail.ring.trim(flushed);
             tail.writing_since = self.current;
         }
+        if !waiting.is_empty() {
+            self.full.drain(..).for_each(|base| self.sealer.seal(base));
+        }
         for waiter in waiting {
             (waiter.done)(Ok(()));
         }
@@ -275,7 +281,7 @@ impl Writer {
             None => {
                 let created = segments.create(base)?;
                 if let Some(full) = base.0.checked_sub(self.shared.config.segment_size) {
-                    self.sealer.seal(LogOffset(full));
+                    self.full.push(LogOffset(full));
                 }
                 created
             }

@@ -126,8 +126,7 @@ impl CommitLog {
             #[cfg(any(test, feature = "testkit"))]
             report_before_sync: std::sync::atomic::AtomicBool::new(false),
         });
-        let sealer = super::sealed::Sealer::start(&shared)?;
-        unsealed.into_iter().for_each(|base| sealer.seal(base));
+        let sealer = super::sealed::Sealer::start(&shared, unsealed)?;
         let writer = Writer::new(Arc::clone(&shared), batch, sealer, marker);
         let writer = std::thread::Builder::new()
             .name("log-writer".into())

@@ -241,8 +241,8 @@ impl<'a> Recovery<'a> {
                 break;
             }
             self.unsealed.push(all[last].base);
-            last += 1;
-            stop = self.read_segment(next)?;
+            last += 1 + self.skip_sealed(files, &all[last + 1..])?;
+            stop = self.read_segment(&all[last])?;
         }
         self.report.segments = last + 1;
         Ok((last, Some(stop)))

@@ -16,7 +16,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, sync_channel};
 
 use super::handle::Shared;
 use super::scan::Scanner;
@@ -166,19 +166,20 @@ pub(crate) struct Sealer {
 }
 
 impl Sealer {
-    pub(super) fn start(shared: &Arc<Shared>) -> Result<Self> {
+    /// The thread begins with the segments that recovery has `scanned`.
+    pub(super) fn start(shared: &Arc<Shared>, scanned: Vec<LogOffset>) -> Result<Self> {
         create_dir_durably(&**shared.files.fs(), &shared.files.dir().join("raft").join("sparse"))?;
         let (queue, sealed) = sync_channel(QUEUE);
         let dir = shared.segments.dir().to_path_buf();
         let shared = Arc::clone(shared);
         let thread = std::thread::Builder::new()
             .name("log-sealer".into())
-            .spawn(move || run(&shared, &sealed))
+            .spawn(move || run(&shared, scanned.into_iter().chain(sealed)))
             .map_err(|e| StoreError::io("start thread for", &dir, e))?;
         Ok(Self { queue: Some(queue), thread: Some(thread) })
     }
 
-    /// Queues a fully flushed segment for indexing. Never blocks.
+    /// Queues a segment that the flushed watermark covers for indexing. Never blocks.
     pub(crate) fn seal(&self, base: LogOffset) {
         if let Some(queue) = &self.queue
             && queue.try_send(base).is_err()
@@ -199,8 +200,8 @@ impl Drop for Sealer {
     }
 }
 
-fn run(shared: &Shared, sealed: &Receiver<LogOffset>) {
-    while let Ok(base) = sealed.recv() {
+fn run(shared: &Shared, segments: impl Iterator<Item = LogOffset>) {
+    for base in segments {
         if shared.tail.lock().failed.is_some() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Every entry of a sealed segment can be read through its sparse index.
+//! Every sealed segment gets a sparse index, through which its entries can be read.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +33,6 @@ fn every_entry_of_sealed_segments_is_read_by_its_index() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let all = filled(dir.path());
     assert_eq!(all.len(), 3_000);
-    drop(open(dir.path(), None));
     let OpenLog { log, report, .. } = open(dir.path(), Some(all[2_990].entry.id()));
     assert!(report.skipped >= 2, "{report:?}");
     for (at, expected) in all.iter().enumerate().step_by(13) {
@@ -54,7 +53,6 @@ fn truncation_into_a_sealed_segment_keeps_earlier_entries() {
     for keep in [0_u64, 70, 400, 1_100, 1_101, 2_500] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let all = filled(dir.path());
-        drop(open(dir.path(), None));
         // Checkpointed entries cannot be truncated, and only they are skipped by recovery.
         let covered = all[2_990].entry.id();
         let OpenLog { log, .. } = open(dir.path(), Some(covered));
@@ -71,6 +69,49 @@ fn truncation_into_a_sealed_segment_keeps_earlier_entries() {
         drop(log);
         assert_eq!(read_all(&open(dir.path(), None).log).expect("reads"), kept, "after keeping {keep}");
     }
+}
+
+/// Fills small segments with a single append, as on a follower that catches up.
+fn append_segments(dir: &Path, count: u64) -> Vec<PlacedEntry> {
+    let OpenLog { log, .. } = open_with(Arc::new(OsFileSystem), dir, support::config(), None).expect("opens");
+    append(&log, (0..2 * count).map(|i| entry(1 + i / 7, i, 1_500)).collect()).expect("appends");
+    read_all(&log).expect("reads")
+}
+
+/// Restarts with everything checkpointed, and returns the number of scanned segments.
+fn scanned_by_restart(dir: &Path, all: &[PlacedEntry]) -> usize {
+    let last = all.last().map(|last| last.entry.id());
+    let OpenLog { log, report, .. } =
+        open_with(Arc::new(OsFileSystem), dir, support::config(), last).expect("opens");
+    assert_eq!(read_all(&log).expect("reads"), all);
+    report.segments - report.skipped
+}
+
+#[test]
+fn segments_that_end_within_an_append_get_a_sparse_index() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let all = append_segments(dir.path(), 40);
+    assert_eq!(scanned_by_restart(dir.path(), &all), 1);
+}
+
+#[test]
+fn restart_scans_only_the_segments_without_a_sparse_index() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let all = append_segments(dir.path(), 10);
+    scanned_by_restart(dir.path(), &all);
+    for segment in [0, 4, 5, 8] {
+        let name = format!("raft/sparse/{:020}.idx", segment * support::config().segment_size);
+        std::fs::remove_file(dir.path().join(name)).expect("removes");
+    }
+    assert_eq!(scanned_by_restart(dir.path(), &all), 5);
+}
+
+#[test]
+fn one_restart_writes_all_missing_sparse_indexes() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let all = append_segments(dir.path(), 150);
+    std::fs::remove_dir_all(dir.path().join("raft/sparse")).expect("removes");
+    assert_eq!([(); 2].map(|()| scanned_by_restart(dir.path(), &all)), [150, 1]);
 }
 
 /// Waits until the scanned segments are reduced to sparse indexes.
