@@ -58,7 +58,8 @@ def backlog_verdicts(runs: list[Sample]) -> list[Verdict]:
         sizes = f"{large['stored']:,} to {small['stored']:,} messages"
         growth += [judge(f"{sizes}: {title}", ratio, GROWTH_LIMIT, (small["loaded"], large["loaded"])) for title, ratio in (
             ("RSS", large["loaded"]["broker_rss_mb"] / small["loaded"]["broker_rss_mb"]),
-            ("restart time", median(large["restarts_s"]) / median(small["restarts_s"])),
+            # Later restarts benefit from the work of the first.
+            ("first restart", large["restarts_s"][0] / small["restarts_s"][0]),
             ("key lookup", large["lookup_ms"] / small["lookup_ms"]),
         )]
     return growth + [cold_reads(run) for run in runs]

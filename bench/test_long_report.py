@@ -16,7 +16,7 @@ def sustained(minutes: Sequence[Sample] = (sample(),) * 10, elections: int = 0, 
 
 
 def backlog(stored: int, rss: float = 100, restart_s: float = 1, lookup_ms: float = 0.2, cold_p99_ms: float = 10, disk_read_mb: float = 9) -> Sample:
-    return {"stored": stored, "store_s": 1, "loaded": sample(rss=rss), "restarts_s": [9, restart_s, 0.1], "lookup_ms": lookup_ms,
+    return {"stored": stored, "store_s": 1, "loaded": sample(rss=rss), "restarts_s": [restart_s, 0.1, 0.1], "lookup_ms": lookup_ms,
             "alone": [sample()], "beside": [sample(cold_p99_ms) | {"read_rate": 1000, "disk_read_mb": disk_read_mb}]}
 
 
@@ -44,7 +44,7 @@ class Backlog(unittest.TestCase):
         self.assertEqual([(verdict.value, verdict.result) for verdict in backlog_verdicts(runs)],
                          [(1.5, "met"), (2, "missed"), (1.25, "met"), (2, "met"), (3, "missed")])
         text = markdown({"run": {}, "sustained": None, "backlog": runs})
-        self.assertIn("| 20 to 2 messages: restart time | 2.00 | ≤ 1.5 | missed |", text)
+        self.assertIn("| 20 to 2 messages: first restart | 2.00 | ≤ 1.5 | missed |", text)
 
     def test_reads_from_the_page_cache_do_not_count_as_cold(self) -> None:
         [verdict] = backlog_verdicts([backlog(2, disk_read_mb=0)])
