@@ -278,14 +278,11 @@ impl Writer {
         let segments = &self.shared.segments;
         let segment = match segments.starting_at(base) {
             Some(segment) => segment,
-            None => {
-                let created = segments.create(base)?;
-                if let Some(full) = base.0.checked_sub(self.shared.config.segment_size) {
-                    self.full.push(LogOffset(full));
-                }
-                created
-            }
+            None => segments.create(base)?,
         };
+        if offset == base {
+            self.full.extend(base.0.checked_sub(self.shared.config.segment_size).map(LogOffset));
+        }
         self.open = Some(segment.clone());
         Ok(segment)
     }

@@ -27,6 +27,6 @@ pub(crate) fn open_log(files: &Arc<GroupFiles>, group: &GroupConfig) -> Result<C
     // The log must contain every checkpointed entry. A shorter log is corrupt, not torn.
     let covered = StateStore::covered_log(files.fs().as_ref(), &group.dir.join("state"))?;
     let (log, report) = CommitLog::open_covered(files.clone(), config, covered)?;
-    tracing::info!(group = %group.group, segments = report.segments, frames = report.frames, end = %report.end, torn_bytes = report.torn_bytes, "log recovered");
+    tracing::info!(group = %group.group, segments = report.segments, scanned = report.segments - report.skipped, frames = report.frames, end = %report.end, torn_bytes = report.torn_bytes, "log recovered");
     Ok(log)
 }

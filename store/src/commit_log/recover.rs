@@ -3,7 +3,7 @@
 //! 1. Finish an interrupted truncation.
 //! 2. Accept frames from the oldest segment on while the header, index, chain and batch field are valid, and
 //!    after the checkpoint also the body checksum. Fully checkpointed segments are loaded from their sparse
-//!    index ([`super::sealed`]), so recovery time does not depend on the size of the log.
+//!    index ([`super::sealed`]) instead of being scanned.
 //! 3. Classify the remaining bytes. Only the last write batch can be unsynced, and a batch never spans segments.
 //!    - *Torn tail*: only frames of one unfinished batch follow. They are zeroed.
 //!    - *Corruption*: a later batch or segment follows, the log ends before the checkpoint, or a read fails,

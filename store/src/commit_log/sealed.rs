@@ -184,7 +184,7 @@ impl Sealer {
         if let Some(queue) = &self.queue
             && queue.try_send(base).is_err()
         {
-            tracing::debug!(%base, "sealer queue is full; the segment will be scanned at the next start");
+            tracing::debug!(%base, "sealer is behind or has stopped; the segment will be scanned at the next start");
         }
     }
 }
@@ -205,10 +205,17 @@ fn run(shared: &Shared, segments: impl Iterator<Item = LogOffset>) {
         if shared.tail.lock().failed.is_some() {
             return;
         }
-        if let Err(error) = seal_segment(shared, base) {
-            // The index is derived data, so nothing is lost. As with the log, failed writes are not retried.
-            tracing::warn!(%error, %base, "failed to write sparse index; new segments will be scanned at the next start");
-            return;
+        // The index is derived data, so nothing is lost.
+        match seal_segment(shared, base) {
+            Ok(()) => {}
+            // The next index would retry the sync of the directory.
+            Err(error @ StoreError::Io { op: "fsync" | "fdatasync", .. }) => {
+                tracing::warn!(%error, %base, "failed to sync sparse index; new segments will be scanned at the next start");
+                return;
+            }
+            Err(error) => {
+                tracing::warn!(%error, %base, "failed to write sparse index; the segment will be scanned at the next start");
+            }
         }
     }
 }

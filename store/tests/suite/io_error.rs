@@ -247,8 +247,7 @@ fn run(fs: &CrashingFs, fails: Option<Failure>) -> Result<(Model, Vec<Op>), Stri
     Ok((durable, pending))
 }
 
-/// After a failed log operation the writer does no more I/O; likewise the sealer after a failed sparse index
-/// write.
+/// After a failed log operation the writer does no more I/O; likewise the sealer after a failed sync.
 fn check_no_retry(events: &[Event]) -> Result<(), String> {
     let is_sparse_index = |op: &mq_store::fs::Op| format!("{op:?}").contains("sparse");
     for (at, event) in events.iter().enumerate() {
@@ -258,6 +257,9 @@ fn check_no_retry(events: &[Event]) -> Result<(), String> {
             _ => None,
         });
         let index = failed.is_some_and(is_sparse_index);
+        if index && !matches!(failed, Some(mq_store::fs::Op::Sync(_) | mq_store::fs::Op::SyncDir(_))) {
+            continue;
+        }
         let later = events[at..].iter().find_map(|event| match event {
             Event::Begin(_, op) if is_sparse_index(op) == index => Some(op),
             _ => None,

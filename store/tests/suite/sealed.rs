@@ -1,6 +1,7 @@
 //! Every sealed segment gets a sparse index, through which its entries can be read.
 
-use std::path::Path;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mq_store::{CommitLogConfig, LogIndex, OsFileSystem, PlacedEntry};
@@ -60,7 +61,8 @@ fn truncation_into_a_sealed_segment_keeps_earlier_entries() {
         assert!(rejected.is_err_and(|error| error.contains("checkpoint")));
         drop(log);
         let OpenLog { log, .. } = open(dir.path(), None);
-        wait_until_sealed(&log);
+        // The scanned segments are reduced to sparse indexes.
+        wait_until(|| log.offsets_in_memory() <= 1_500);
         truncate(&log, Some(keep)).expect("truncates");
         append(&log, vec![entry(2, keep + 1, 33)]).expect("appends");
         let kept = read_all(&log).expect("reads");
@@ -71,18 +73,25 @@ fn truncation_into_a_sealed_segment_keeps_earlier_entries() {
     }
 }
 
+fn open_small(dir: &Path, checkpointed: Option<&PlacedEntry>) -> OpenLog {
+    let checkpointed = checkpointed.map(|last| last.entry.id());
+    open_with(Arc::new(OsFileSystem), dir, support::config(), checkpointed).expect("opens")
+}
+
+fn sparse_index(dir: &Path, segment: u64) -> PathBuf {
+    dir.join(format!("raft/sparse/{:020}.idx", segment * support::config().segment_size))
+}
+
 /// Fills small segments with a single append, as on a follower that catches up.
 fn append_segments(dir: &Path, count: u64) -> Vec<PlacedEntry> {
-    let OpenLog { log, .. } = open_with(Arc::new(OsFileSystem), dir, support::config(), None).expect("opens");
+    let OpenLog { log, .. } = open_small(dir, None);
     append(&log, (0..2 * count).map(|i| entry(1 + i / 7, i, 1_500)).collect()).expect("appends");
     read_all(&log).expect("reads")
 }
 
 /// Restarts with everything checkpointed, and returns the number of scanned segments.
 fn scanned_by_restart(dir: &Path, all: &[PlacedEntry]) -> usize {
-    let last = all.last().map(|last| last.entry.id());
-    let OpenLog { log, report, .. } =
-        open_with(Arc::new(OsFileSystem), dir, support::config(), last).expect("opens");
+    let OpenLog { log, report, .. } = open_small(dir, all.last());
     assert_eq!(read_all(&log).expect("reads"), all);
     report.segments - report.skipped
 }
@@ -98,10 +107,8 @@ fn segments_that_end_within_an_append_get_a_sparse_index() {
 fn restart_scans_only_the_segments_without_a_sparse_index() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let all = append_segments(dir.path(), 10);
-    scanned_by_restart(dir.path(), &all);
     for segment in [0, 4, 5, 8] {
-        let name = format!("raft/sparse/{:020}.idx", segment * support::config().segment_size);
-        std::fs::remove_file(dir.path().join(name)).expect("removes");
+        std::fs::remove_file(sparse_index(dir.path(), segment)).expect("removes");
     }
     assert_eq!(scanned_by_restart(dir.path(), &all), 5);
 }
@@ -114,11 +121,41 @@ fn one_restart_writes_all_missing_sparse_indexes() {
     assert_eq!([(); 2].map(|()| scanned_by_restart(dir.path(), &all)), [150, 1]);
 }
 
-/// Waits until the scanned segments are reduced to sparse indexes.
-fn wait_until_sealed(log: &mq_store::CommitLog) {
+#[test]
+fn failed_sparse_index_does_not_affect_later_segments() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    drop(open_small(dir.path(), None));
+    std::fs::create_dir(sparse_index(dir.path(), 2)).expect("creates");
+    let all = append_segments(dir.path(), 10);
+    assert_eq!(scanned_by_restart(dir.path(), &all), 2);
+}
+
+#[test]
+fn segment_that_grows_after_a_torn_tail_gets_a_new_sparse_index() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let all = append_segments(dir.path(), 5);
+    for segment in [0, 3] {
+        std::fs::remove_file(sparse_index(dir.path(), segment)).expect("removes");
+    }
+    let newest = dir.path().join(format!("commitlog/{:020}", all[8].offset.0));
+    let newest = std::fs::File::options().write(true).open(newest).expect("opens");
+    newest.write_all_at(&[0; 512], 512).expect("writes");
+
+    let OpenLog { log, report, .. } = open_small(dir.path(), Some(&all[7]));
+    assert_eq!(report.skipped, 2);
+    assert_eq!(read_all(&log).expect("reads"), all[..8]);
+    wait_until(|| sparse_index(dir.path(), 3).exists());
+    append(&log, vec![entry(3, 8, 10), entry(3, 9, 1_500)]).expect("appends");
+    let all = read_all(&log).expect("reads");
+    drop(log);
+    assert_eq!(scanned_by_restart(dir.path(), &all), 1);
+}
+
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
     let started = std::time::Instant::now();
-    while log.offsets_in_memory() > 1_500 {
-        assert!(started.elapsed() < mq_timing::DEADLINE, "{}", log.offsets_in_memory());
+    while !condition() {
+        assert!(started.elapsed() < mq_timing::DEADLINE, "timed out");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }
