@@ -54,7 +54,8 @@ def compare(arguments: argparse.Namespace) -> None:
     arguments.out.mkdir(parents=True, exist_ok=True)
     builds = {"raftmq": arguments.bin, "previous": arguments.previous_bin or systems.install("previous")}
     harness.check_directories(arguments, builds.values())
-    about = harness.describe(arguments) | {"previous": str(builds["previous"]), "rounds": arguments.rounds, "seconds": arguments.duration}
+    about = harness.describe(arguments) | {"previous": str(builds["previous"]), "rounds": arguments.rounds, "seconds": arguments.duration,
+                                           "warm-up": arguments.warm_up, "JVM warm-up": arguments.jvm_warm_up}
     turns = [turn for suite in suites(arguments.cases, ["raftmq"]) for turn in suite]
     rounds = Rounds(arguments, builds | {package: systems.install(package) for package in application.packages(turns)})
     try:
