@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::{Duration, Instant};
 
 use mq_store::fs::CrashingFs;
 use mq_store::state::Rows;
@@ -12,15 +11,7 @@ use mq_store::{
     State, StoreError, Unit, WriteBatch,
 };
 
-use crate::support::{append, entry, open};
-
-fn wait_until(context: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + mq_timing::DEADLINE;
-    while !done() {
-        assert!(Instant::now() < deadline, "{context}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
-}
+use crate::support::{append, entry, open, wait_until};
 
 #[test]
 fn state_is_released_before_the_log_is_read() {

@@ -2,13 +2,13 @@
 //! survive.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mq_store::fs::{CrashingFs, Event, Failure, RecordingFs};
 use mq_store::{EntryId, LogIndex, VoteRecord};
 
 use crate::support::model::{Model, Op, Submitted};
-use crate::support::{self, entry, open};
+use crate::support::{self, entry, open, wait_until};
 
 /// Returns operations that cover segment rolls, votes, a truncation across segments, an overwrite and a
 /// purge.
@@ -191,14 +191,6 @@ fn stalled(fs: &CrashingFs) -> (support::OpenLog, Submitted) {
     }
     wait_until("a sync hangs", || fs.stalled_syncs() > 0);
     (opened, submitted)
-}
-
-fn wait_until(context: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + mq_timing::DEADLINE;
-    while !holds() {
-        assert!(Instant::now() < end, "timed out waiting until {context}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
 }
 
 fn content(fs: &CrashingFs, context: &str) -> Model {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mq_store::{CommitLogConfig, LogIndex, OsFileSystem, PlacedEntry};
 
-use crate::support::{self, OpenLog, append, entry, open_with, read_all, truncate};
+use crate::support::{self, OpenLog, append, entry, open_with, read_all, truncate, wait_until};
 
 /// Uses segments large enough for several sparse index marks.
 fn config() -> CommitLogConfig {
@@ -61,8 +61,7 @@ fn truncation_into_a_sealed_segment_keeps_earlier_entries() {
         assert!(rejected.is_err_and(|error| error.contains("checkpoint")));
         drop(log);
         let OpenLog { log, .. } = open(dir.path(), None);
-        // The scanned segments are reduced to sparse indexes.
-        wait_until(|| log.offsets_in_memory() <= 1_500);
+        wait_until("the scanned segments are reduced to sparse indexes", || log.offsets_in_memory() <= 1_500);
         truncate(&log, Some(keep)).expect("truncates");
         append(&log, vec![entry(2, keep + 1, 33)]).expect("appends");
         let kept = read_all(&log).expect("reads");
@@ -144,18 +143,9 @@ fn segment_that_grows_after_a_torn_tail_gets_a_new_sparse_index() {
     let OpenLog { log, report, .. } = open_small(dir.path(), Some(&all[7]));
     assert_eq!(report.skipped, 2);
     assert_eq!(read_all(&log).expect("reads"), all[..8]);
-    wait_until(|| sparse_index(dir.path(), 3).exists());
+    wait_until("the scanned segment has a sparse index", || sparse_index(dir.path(), 3).exists());
     append(&log, vec![entry(3, 8, 10), entry(3, 9, 1_500)]).expect("appends");
     let all = read_all(&log).expect("reads");
     drop(log);
     assert_eq!(scanned_by_restart(dir.path(), &all), 1);
-}
-
-#[track_caller]
-fn wait_until(condition: impl Fn() -> bool) {
-    let started = std::time::Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < mq_timing::DEADLINE, "timed out");
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
 }

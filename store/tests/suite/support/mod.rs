@@ -6,6 +6,7 @@ pub mod stopping_fs;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mq_store::{
@@ -67,6 +68,14 @@ pub fn wait(submit: impl FnOnce(FlushCallback) -> Result<()>) -> Result<()> {
         let _ = done.send(result);
     }))?;
     notified.recv_timeout(mq_timing::DEADLINE).expect("the callback runs")
+}
+
+pub fn wait_until(context: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + mq_timing::DEADLINE;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out: {context}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 pub fn append(log: &CommitLog, entries: Vec<AppendEntry>) -> Result<()> {
