@@ -105,6 +105,15 @@ def cluster_script(directory: Path, *arguments: str | Path, check: bool = True) 
     return run("bash", ROOT / "deploy" / "cluster.sh", *arguments, "--dir", directory / "cluster", check=check)
 
 
+def follower_access_point(client_addresses: str, leader: str) -> str:
+    """Return one follower, by host name.
+
+    With an IP address, the Java gRPC client is routed to all members and picks one at random, so only some samples would include forwarding.
+    """
+    follower = next(address for number, address in enumerate(client_addresses.split(","), 1) if f"b{number}" != leader)
+    return follower.replace(HOST, "localhost")
+
+
 def raftmq(site: Site, *, secure: bool = False) -> Cluster:
     script = partial(cluster_script, site.directory)
     site.stack.callback(script, "down", check=False)
@@ -138,7 +147,7 @@ def raftmq(site: Site, *, secure: bool = False) -> Cluster:
     pids = {node["node"]: node["pid"] for node in json.loads(script("status", "--json", check=False))["nodes"]}
     return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES],
                    create_topic=lambda topic: run(*mqadmin, "updateTopic", "-t", topic, "-r", QUEUES, "-w", QUEUES, env=admin),
-                   grpc_address=endpoints["CLIENTS"], applied=applied)
+                   grpc_address=follower_access_point(endpoints["CLIENTS"], broker_groups()[0]["leader"]), applied=applied)
 
 
 def bare(site: Site) -> Cluster:
