@@ -21,7 +21,7 @@ pub(super) fn for_client(
         // The native client follows leaders by itself. Without an access point nothing is known about a client's network.
         (Language::Native, _) | (Language::Other, None) => endpoints(&route.leader),
         (_, None) => endpoints(this_node),
-        // Java fails over within a list, so it can skip the forwarding hop if it has dialed members directly.
+        // Java fails over within a list, so it gets all members if it has dialed some. It shuffles them.
         (Language::Java, Some(point)) => members(route)
             .filter(|members| point.addresses.iter().all(|address| members.addresses.contains(address)))
             .unwrap_or_else(|| point.clone()),
