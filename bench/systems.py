@@ -134,20 +134,20 @@ def raftmq(site: Site, *, secure: bool = False) -> Cluster:
         members = (member for group in broker_groups()[:1] for member in group["members"])
         return next((member.get("applied") or 0 for member in members if member["node"] == node), 0)
 
-    def leaders_are_spread() -> bool:
-        """Do at once what the brokers would do by themselves in the middle of a measurement."""
+    def spread_leaders() -> list[str]:
+        """Do at once what the brokers would do by themselves in the middle of a measurement. Return the leaders once they are spread."""
         groups = broker_groups()
         if len({group["leader"] for group in groups} - {None}) == site.broker_groups:
-            return True
+            return [group["leader"] for group in groups]
         for number, group in enumerate(groups, 1):
             run(*mqadmin, "transfer", "--broker-group", group["name"], "--to", f"b{number}", check=False, env=admin)
-        return False
+        return []
 
-    wait_until("a leader of each broker group on its own node", leaders_are_spread)
+    leaders = wait_until("a leader of each broker group on its own node", spread_leaders)
     pids = {node["node"]: node["pid"] for node in json.loads(script("status", "--json", check=False))["nodes"]}
     return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES],
                    create_topic=lambda topic: run(*mqadmin, "updateTopic", "-t", topic, "-r", QUEUES, "-w", QUEUES, env=admin),
-                   grpc_address=follower_access_point(endpoints["CLIENTS"], broker_groups()[0]["leader"]), applied=applied)
+                   grpc_address=follower_access_point(endpoints["CLIENTS"], leaders[0]), applied=applied)
 
 
 def bare(site: Site) -> Cluster:
