@@ -116,7 +116,7 @@ def document(cells, outcomes):
              "",
              "| Effect | What to do |", "|---|---|",
              "| A delivery is lost with its leader. It uses up an attempt, and the message may take its invisible duration to return. | Allow one more attempt per failover, or the message can become a dead letter early. |",
-             "| A request in flight fails. Where Java [connects to leaders directly](../guides/connecting.md#what-a-route-contains), this includes receives, acks and commits. | Retry it. |",
+             "| A request in flight fails. Where Java [may connect to any member](../guides/connecting.md#what-a-route-contains), this includes receives, acks and commits. | Retry it. |",
              "| A long poll ends early. | Poll again. |",
              "",
              "[Benchmarks](../benchmarks.md#failover-of-grpc-clients) has the length of the pause.",
