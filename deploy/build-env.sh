@@ -6,6 +6,8 @@
 RAFTMQ_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/raftmq
 RAFTMQ_LOCKS=$(dirname "${BASH_SOURCE[0]}")/conda
 RAFTMQ_ROCKSDB=$RAFTMQ_CACHE/rocksdb-$(awk '$1 == "rocksdb" { print $2 }' "$RAFTMQ_LOCKS/rocksdb.lock")
+RAFTMQ_GLIBC=$RAFTMQ_CACHE/glibc-$(awk '$1 == "sysroot_linux-64" { print $2 }' "$RAFTMQ_LOCKS/sysroot.lock")
+RAFTMQ_SYSROOT=$RAFTMQ_GLIBC/x86_64-conda-linux-gnu/sysroot
 RAFTMQ_NEXTEST=$RAFTMQ_CACHE/cargo-nextest-$(awk '$1 == "cargo-nextest" { print $2 }' "$RAFTMQ_LOCKS/cargo-nextest.lock")
 RAFTMQ_DENY=$RAFTMQ_CACHE/cargo-deny-$(awk '$1 == "cargo-deny" { print $2 }' "$RAFTMQ_LOCKS/cargo-deny.lock")
 RAFTMQ_SEMVER_CHECKS=$RAFTMQ_CACHE/cargo-semver-checks-0.51.0
@@ -38,4 +40,13 @@ if [ -n "${ROCKSDB_LIB_DIR:-}" ] && ! rocksdb_source_requested; then
   export CC=${CC:-cc} CXX=${CXX:-c++}
 elif command -v ccache >/dev/null; then
   export CC=${CC:-ccache cc} CXX=${CXX:-ccache c++}
+fi
+
+# Builds against the old glibc that the prebuilt RocksDB needs, so that the programs run wherever it does.
+if [ "${ROCKSDB_LIB_DIR:-}" = "$RAFTMQ_ROCKSDB/lib" ] && ! rocksdb_source_requested &&
+  cmp -s "$RAFTMQ_LOCKS/sysroot.lock" "$RAFTMQ_GLIBC/verified.lock" && [[ $RUSTFLAGS != *--sysroot=* ]]; then
+  # Even with --sysroot, gcc prefers the host's start files and libraries unless -B and -L name others.
+  RUSTFLAGS+=$(printf ' -C link-arg=%s' "--sysroot=$RAFTMQ_SYSROOT" -{B,L}"$RAFTMQ_SYSROOT/usr/lib64" "-L$ROCKSDB_LIB_DIR")
+  # Only Cargo's build scripts read this name.
+  export CFLAGS_x86_64_unknown_linux_gnu=--sysroot=$RAFTMQ_SYSROOT
 fi

@@ -97,7 +97,9 @@ set_up_rocksdb() {
       rocksdb="from $ROCKSDB_LIB_DIR"
       return
     fi
-    $check_only || install_prebuilt rocksdb "$RAFTMQ_ROCKSDB" || true
+    if ! $check_only && install_prebuilt rocksdb "$RAFTMQ_ROCKSDB"; then
+      install_prebuilt sysroot "$RAFTMQ_GLIBC" || echo "setup    the programs will need this machine's glibc, because the sysroot is unavailable"
+    fi
   fi
   rocksdb="$version (prebuilt)"
   problem=$(prebuilt_rocksdb_problem)
