@@ -11,14 +11,14 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use mq_broker::config::offline::{self, NameServerArg};
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, BrokerConfig, Config, Console, Deps, StartError, recovery};
+use mq_node::health::Probes;
 use mq_node::listener::Bound;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_node::{monitoring, settings};
-use mq_runtime::admin_http::{self, Readiness};
 use mq_runtime::completions::Completions;
 use mq_runtime::exit::Exit;
 use mq_runtime::metrics::Metrics;
-use mq_runtime::{process, telemetry};
+use mq_runtime::{admin_http, process, telemetry};
 use mq_store::dump::command;
 use mq_store::{rollback, seeded};
 
@@ -175,31 +175,9 @@ async fn serve(config: &BrokerConfig, dev: Option<&dev::Dev>) -> Result<Exit, No
     let failed = |source| NotStarted::System { what: "failed to read a bound address", source };
     let metrics_address = metrics_port.local_addr().map_err(failed)?;
     let probes_address = admin_port.local_addr().map_err(failed)?;
-    // Serve probes first: starting a group can take as long as fetching lost data from its peers.
-    let check: Arc<OnceLock<Box<dyn Fn() -> mq_broker::group::ready::Readiness + Send + Sync>>> =
-        Arc::default();
-    let probe = {
-        let check = Arc::clone(&check);
-        move || match check.get().map(|check| check()) {
-            Some(readiness) => {
-                let reason = serde_json::to_value(&readiness.groups).unwrap_or_default();
-                Readiness { ready: readiness.ready, reason }
-            }
-            None => Readiness::not_ready("broker groups are starting"),
-        }
-    };
-    let (probes, security) = (admin_http::probe_routes(Arc::new(probe)), Arc::new(OnceLock::new()));
-    let restart: Arc<OnceLock<mq_broker::group::ready::RestartCheck>> = Arc::default();
-    let probes = probes.merge(admin_http::restart_route({
-        let restart = Arc::clone(&restart);
-        move || {
-            let check = restart.get().cloned();
-            async move { check.ok_or("broker groups are starting")?.run().await }
-        }
-    }));
-    let console = Console::default();
-    let probes = probes.merge(console.routes(&config.console));
-    monitoring::serve(&lifecycle.tasks, admin_port, probes, Arc::clone(&security));
+    let (probes, console, security) = (Probes::default(), Console::default(), Arc::new(OnceLock::new()));
+    let routes = probes.routes(&[]).merge(console.routes(&config.console));
+    monitoring::serve(&lifecycle.tasks, admin_port, routes, Arc::clone(&security));
     let start = Broker::start_from(config.clone(), Deps::system(), lifecycle.shutdown.clone(), |tls| {
         security.get_or_init(|| tls.clients().clone());
     });
@@ -209,8 +187,7 @@ async fn serve(config: &BrokerConfig, dev: Option<&dev::Dev>) -> Result<Exit, No
     for warning in config.membership_warnings(&broker) {
         tracing::warn!("{warning}");
     }
-    let _ = check.set(Box::new(broker.readiness()));
-    let _ = restart.set(broker.restart_check());
+    probes.attach(broker.probe_routes());
     console.attach(broker.admin());
     let metrics = Metrics::new("mqbroker", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| broker.register_metrics(registry));

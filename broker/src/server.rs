@@ -3,9 +3,10 @@
 mod addresses;
 mod planned_stop;
 mod ports;
+mod probes;
 mod start;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,11 +30,10 @@ use crate::cluster::{acl, admin, name_server_discovery, registration};
 use crate::config::{BrokerConfig, Config, ConfigError};
 use crate::group::disk::DiskMonitor;
 use crate::group::disk::headroom::{Headroom, HeadroomFs};
-use crate::group::ready::{Readiness, RestartCheck, gateway_readiness, readiness, witness_readiness};
 use crate::group::retention::Retention;
 use crate::group::{BrokerGroup, Groups, balance, consume, delay, transaction};
 use crate::open_files::Connections;
-use crate::service::{AdminService, BrokerService, ClusterView, members, subscriptions};
+use crate::service::{AdminService, BrokerService, ClusterView, StoreHost, members, subscriptions};
 use crate::tls::{Tls, TlsError};
 
 const METRICS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,7 +62,8 @@ pub enum StartError {
 impl StartFailure for StartError {
     fn exit(&self) -> Exit {
         match self {
-            Self::Config(_) | Self::Bind(_) | Self::Tls(_) => Exit::Config,
+            Self::Config(_) | Self::Tls(_) => Exit::Config,
+            Self::Bind(_) => Exit::Failed,
             Self::Data(error) => exit_of_store(error),
             Self::Raft(error) => error.exit(),
         }
@@ -117,7 +118,7 @@ impl Broker {
         let connections = Connections::within_limits(&config)?;
         deps.fs.create_dir_all(&config.data)?;
         let lock = DataLock::acquire(&*deps.fs, &config.data)?;
-        let tls = Tls::load(&config.tls, &config.node_tls, &*deps.fs, &config.data, &own_hosts(&config))?;
+        let tls = load_tls(&config, &deps)?;
         on_tls(&tls);
         let ports = Ports::bind(&config).await?;
         let transport = Transport::bind_with_tls(&config.raft_listen, tls.nodes().clone()).await?;
@@ -223,30 +224,9 @@ impl Broker {
         self.service().metrics.register(registry);
         self.service().guard.register_metrics(registry, true);
         self.service().tls.register_metrics(registry);
-    }
-
-    /// Returns a closure that computes the `/readyz` response.
-    pub fn readiness(&self) -> impl Fn() -> Readiness + Send + Sync + Clone + 'static {
-        let (cluster, leaving) = (Arc::clone(&self.cluster), self.leaving.clone());
-        let config = &self.service().config;
-        let remote: Option<Vec<_>> =
-            config.is_gateway().then(|| config.remoting.port.iter().map(|port| port.group.clone()).collect());
-        let witnesses = config.data_groups().next().is_none().then(|| Arc::clone(&self.admin.witnesses));
-        let guard = Arc::clone(self.guard());
-        move || match (&remote, &witnesses) {
-            (Some(names), _) => {
-                let leader =
-                    |name: &str| Some(cluster.routes.leadership(name)?.borrow().leader.clone()?.node);
-                gateway_readiness(names, leader, leaving.is_cancelled()).unless_lacking_users(&guard)
-            }
-            (None, Some(witnesses)) => witness_readiness(witnesses, leaving.is_cancelled()),
-            (None, None) => readiness(&cluster.groups, leaving.is_cancelled()).unless_lacking_users(&guard),
-        }
-    }
-
-    /// Returns the `/restartz` check.
-    pub fn restart_check(&self) -> RestartCheck {
-        RestartCheck { groups: Arc::clone(self.groups()), witnesses: Arc::clone(&self.admin.witnesses) }
+        let admin = Arc::downgrade(&self.admin);
+        let findings = move || admin.upgrade().map(|admin| admin.all_findings()).unwrap_or_default();
+        mq_node::health::register_metrics(registry, findings);
     }
 
     /// Shuts down gracefully: rejects new requests, ends long polls and streams, drains open requests,
@@ -318,7 +298,8 @@ struct Services {
 impl Services {
     fn new(config: &BrokerConfig, deps: &Deps, disk: Arc<DiskMonitor>, tasks: Tasks, tls: Tls) -> Self {
         let address = own_client_address(config);
-        let (store_host, clock) = (store_host(&address), Arc::clone(&deps.clock));
+        let (store_host, clock) = (StoreHost::resolve(&address), Arc::clone(&deps.clock));
+        store_host.keep_resolving(&address, &tasks);
         let cluster = Arc::new(ClusterView::new(config, &tls));
         let service = Arc::new(BrokerService::new(
             config,
@@ -412,6 +393,11 @@ impl Services {
     }
 }
 
+fn load_tls(config: &BrokerConfig, deps: &Deps) -> Result<Tls, TlsError> {
+    let hosts = if config.tls.certificate.is_some() { advertised_hosts(config) } else { own_hosts(config) };
+    Tls::load(&config.tls, &config.node_tls, &*deps.fs, &config.data, &hosts)
+}
+
 /// Returns this node's client addresses in the configured member lists.
 fn own_addresses(config: &BrokerConfig) -> impl Iterator<Item = &String> {
     let members = config.data_groups().flat_map(|group| &group.members);
@@ -427,7 +413,7 @@ fn own_client_address(config: &BrokerConfig) -> String {
     }
 }
 
-/// Returns the host names that clients use for this node.
+/// Returns the host names for a generated certificate.
 fn own_hosts(config: &BrokerConfig) -> Vec<String> {
     let mapped = config.remoting.port.iter().filter_map(|port| port.advertise.as_ref());
     let hosts = own_addresses(config)
@@ -436,9 +422,12 @@ fn own_hosts(config: &BrokerConfig) -> Vec<String> {
     hosts.chain(config.advertise.clone()).collect()
 }
 
-/// Resolves the IP address stored in records, preferring IPv4. Falls back to the unspecified address.
-fn store_host(address: &str) -> SocketAddr {
-    let found: Vec<_> = address.to_socket_addrs().map(Iterator::collect).unwrap_or_default();
-    let first = found.iter().find(|address| address.is_ipv4()).or(found.first()).copied();
-    first.unwrap_or(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0))
+/// Returns the hosts that a configured certificate must cover: those in routes, and those that `mqadmin` connects to.
+pub(crate) fn advertised_hosts(config: &BrokerConfig) -> Vec<String> {
+    let own =
+        config.data_groups().flat_map(|group| &group.members).filter(|member| member.node == config.node);
+    let own = own.flat_map(|member| [addresses::client_address(config, member), member.api.clone()]);
+    let mapped = config.remoting.port.iter().filter_map(|port| port.advertise.clone());
+    let hosts = own.chain(mapped).filter_map(|address| Some(address.rsplit_once(':')?.0.to_owned()));
+    hosts.chain(config.advertise.clone()).collect()
 }

@@ -82,6 +82,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
           runbook: docs/operations/monitoring.md#set-up-prometheus-and-grafana
+      - alert: RaftMQClusterDown
+        expr: max by (cluster) (up{job="raftmq"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.cluster }} can be scraped"
+          runbook: docs/operations/recovery.md
+      - alert: RaftMQNoBrokers
+        expr: absent(raftmq_has_quorum)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No broker reports metrics"
+          runbook: docs/operations/monitoring.md#set-up-prometheus-and-grafana
+      - alert: RaftMQMemberNotServing
+        expr: raftmq_health_check_failed{check="serving"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A Raft group does not serve on {{ $labels.instance }}"
+          runbook: docs/operations/monitoring.md#health-checks
       - alert: RaftMQMemberLost
         expr: |
           min by (cluster, group, member_node) (
@@ -166,12 +187,19 @@ groups:
           summary: "The disk of {{ $labels.instance }} is {{ $value }}% full"
           runbook: docs/operations/disks.md#retention
       - alert: RaftMQDiskFull
-        expr: raftmq_disk_used_percent >= raftmq_disk_refuse_percent
+        expr: raftmq_health_check_failed{check="disk"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} rejects sends because its disk is {{ $value }}% full"
+          summary: "{{ $labels.instance }} rejects writes because its disk is full"
           runbook: docs/operations/disks.md#full-disks
+      - alert: RaftMQDiskFullOnWitness
+        expr: raftmq_health_check_failed{check="witness_disk"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A witness on {{ $labels.instance }} has no space to cover for a data member"
+          runbook: docs/operations/pairs.md
       - alert: RaftMQDiskSlow
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(raftmq_log_sync_duration_seconds_bucket[5m]))) > 0.5
         for: 10m
@@ -186,6 +214,32 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
           runbook: docs/operations/sizing.md#sizing
+      - alert: RaftMQConnectionLimit
+        expr: raftmq_health_check_failed{check="connections"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has reached a connection limit"
+          runbook: docs/operations/sizing.md#sizing
+      - alert: RaftMQPlaintextClients
+        expr: increase(raftmq_plaintext_rejections_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps rejecting clients that do not use TLS"
+          runbook: docs/operations/troubleshooting.md
+      - alert: RaftMQCertificateInvalid
+        expr: raftmq_health_check_failed{check="certificate"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} has expired or is not valid yet"
+          runbook: docs/operations/security.md#renewal
+      - alert: RaftMQCertificateLacksHost
+        expr: raftmq_health_check_failed{check="certificate_names"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} does not cover a host that it advertises"
+          runbook: docs/operations/monitoring.md#health-checks
       - alert: RaftMQCertificateExpiring
         expr: raftmq_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 10m

@@ -80,7 +80,7 @@ tests:
       - expr: count(ALERTS{alertstate="firing", alertname=~"RaftMQDeadLetters|RaftMQMessagesSkipped.*"})
         eval_time: 8m
         exp_samples: [{labels: "{}", value: 4}]
-      - {expr: ALERTS, eval_time: 80m, exp_samples: []}
+      - {expr: 'ALERTS{alertname!="RaftMQNoBrokers"}', eval_time: 80m, exp_samples: []}
 
   - name: the disk alerts follow the configured limit
     interval: 1m
@@ -90,6 +90,42 @@ tests:
       - {series: 'raftmq_disk_used_percent{instance="b2"}', values: 72x15}
       - {series: 'raftmq_disk_refuse_percent{instance="b2"}', values: 90x15}
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing", alertname=~"RaftMQDisk.*"})
         eval_time: 12m
         exp_samples: [{labels: '{alertname="RaftMQDiskFilling", instance="b1"}', value: 1}]
+
+  - name: a cluster that is down or has no targets raises a critical alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftmq", cluster="c", instance="b1"}', values: 0x4 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="RaftMQClusterDown"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing", severity="critical"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="RaftMQNoBrokers"}', value: 1}]
+
+  - name: failed health checks and plaintext clients alert
+    interval: 1m
+    input_series:
+      - {series: 'raftmq_has_quorum{instance="b1"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="b1", check="disk"}', values: 0x15}
+      - {series: 'raftmq_plaintext_rejections_total{instance="n1"}', values: 0+1x15}
+      - {series: 'raftmq_health_check_failed{instance="n1", check="serving"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="n1", check="disk"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="n1", check="witness_disk"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="n1", check="connections"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="n1", check="certificate"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="n1", check="certificate_names"}', values: 1x15}
+    promql_expr_test:
+      - expr: count by (alertname, check) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="RaftMQPlaintextClients"}', value: 1}
+          - {labels: '{alertname="RaftMQMemberNotServing", check="serving"}', value: 1}
+          - {labels: '{alertname="RaftMQDiskFull", check="disk"}', value: 1}
+          - {labels: '{alertname="RaftMQDiskFullOnWitness", check="witness_disk"}', value: 1}
+          - {labels: '{alertname="RaftMQConnectionLimit", check="connections"}', value: 1}
+          - {labels: '{alertname="RaftMQCertificateInvalid", check="certificate"}', value: 1}
+          - {labels: '{alertname="RaftMQCertificateLacksHost", check="certificate_names"}', value: 1}

@@ -228,6 +228,12 @@ impl Config {
         log.validate()
     }
 
+    /// Returns the host at which clients reach this node.
+    pub(crate) fn advertised_host(&self) -> Option<String> {
+        let own = self.name.members.iter().find(|member| member.node == self.node)?;
+        Some(own.api.rsplit_once(':')?.0.to_owned())
+    }
+
     fn listen_addresses(&self) -> [(&'static str, &str); 3] {
         [
             ("api_listen", &self.api_listen),

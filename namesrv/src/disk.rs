@@ -20,19 +20,39 @@ const WITNESS_RESERVE_MAX: u64 = 2 << 30;
 pub struct DiskSpace {
     available: AtomicU64,
     size: AtomicU64,
+    used: AtomicU64,
     free_bytes_min: u64,
 }
 
 impl DiskSpace {
     /// Creates a monitor that assumes enough space until the first measurement.
     pub fn new(free_bytes_min: u64) -> Self {
-        Self { available: AtomicU64::new(u64::MAX), size: AtomicU64::new(0), free_bytes_min }
+        Self {
+            available: AtomicU64::new(u64::MAX),
+            size: AtomicU64::new(0),
+            used: AtomicU64::new(0),
+            free_bytes_min,
+        }
+    }
+
+    /// Returns the usage as `df` reports it, or 0 before the first measurement.
+    pub fn used_percent(&self) -> u64 {
+        let used = self.used.load(Ordering::Relaxed);
+        used.saturating_mul(100).div_ceil(used.saturating_add(self.available.load(Ordering::Relaxed)).max(1))
+    }
+
+    /// Describes the shortage while changes are rejected.
+    pub fn shortage(&self) -> Option<String> {
+        let (free, limit) = (self.available.load(Ordering::Relaxed), self.free_bytes_min);
+        (free < limit).then(|| format!("the disk is full, so the name server rejects changes: {free} bytes are free, and limits.free_bytes_min is {limit}"))
     }
 
     /// Measures free space, keeping the previous value on error.
     fn measure(&self, data: &Path) {
         let Ok(stats) = rustix::fs::statvfs(data) else { return };
         self.size.store(stats.f_blocks.saturating_mul(stats.f_frsize), Ordering::Relaxed);
+        let used_blocks = stats.f_blocks.saturating_sub(stats.f_bfree);
+        self.used.store(used_blocks.saturating_mul(stats.f_frsize), Ordering::Relaxed);
         let (available, limit) = (stats.f_bavail.saturating_mul(stats.f_frsize), self.free_bytes_min);
         match (self.available.swap(available, Ordering::Relaxed) < limit, available < limit) {
             (false, true) => tracing::error!(available, limit, "disk nearly full: rejecting writes"),
@@ -80,7 +100,7 @@ pub struct WitnessSpace(pub Arc<DiskSpace>);
 impl WitnessSpace {
     /// Checks that the reserve divided by `divisor` is free.
     fn check(&self, divisor: u64) -> Result<(), CapacityExceeded> {
-        let DiskSpace { available, size, free_bytes_min } = &*self.0;
+        let DiskSpace { available, size, free_bytes_min, used: _ } = &*self.0;
         let share = (size.load(Ordering::Relaxed) / 10).min(WITNESS_RESERVE_MAX);
         let reserve = if *free_bytes_min == 0 { 0 } else { share.max(free_bytes_min.saturating_mul(4)) };
         CapacityExceeded::unless_free(reserve / divisor, available.load(Ordering::Relaxed))

@@ -1,7 +1,7 @@
 //! Request errors. `api::status` maps them to wire codes.
 
 use mq_protocol::names::Invalid;
-use mq_raft::{Lost, ProposeError, ReadError};
+use mq_raft::{CapacityExceeded, Lost, ProposeError, ReadError};
 
 /// A failed request. Nothing was changed, except possibly for [`Self::Unknown`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,7 +13,7 @@ pub enum NameError {
     NoLeader,
     #[error("the name servers have no quorum")]
     NoQuorum,
-    #[error("busy: {what} is {value}, the limit is {limit}")]
+    #[error("busy: {}", CapacityExceeded { what, value: *.value, limit: *.limit })]
     Busy { what: &'static str, value: u64, limit: u64 },
     /// A report or a value is too large.
     #[error("size of {value} bytes exceeds the limit of {limit}")]

@@ -1,12 +1,13 @@
 //! Entry point of `mqnamesrv`.
 
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use mq_namesrv::dump::Names;
 use mq_namesrv::{Config, Deps, NameServer, StartError, offline, recovery};
+use mq_node::health::Probes;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
 use mq_node::{monitoring, settings};
 use mq_runtime::completions::Completions;
@@ -107,6 +108,8 @@ fn run(args: ConfigArgs, print: bool) -> Result<Exit, NotStarted> {
 async fn serve(config: &Config) -> Result<Exit, NotStarted> {
     let lifecycle = Lifecycle::new()?;
     let port = admin_http::bind("metrics_listen", &config.metrics_listen).await?;
+    let (probes, security) = (Probes::default(), Arc::new(OnceLock::new()));
+    monitoring::serve(&lifecycle.tasks, port, probes.routes(&["/metrics"]), Arc::clone(&security));
     let start = NameServer::start(config, Deps::system(), lifecycle.shutdown.clone());
     let server = start.await.map_err(NotStarted::Start)?;
     let metrics = Metrics::new("mqnamesrv", env!("CARGO_PKG_VERSION"));
@@ -116,7 +119,8 @@ async fn serve(config: &Config) -> Result<Exit, NotStarted> {
         .metrics_routes(metrics, config.tls.mode)
         .merge(admin_http::probe_routes(server.readiness()))
         .merge(admin_http::restart_route(server.restart_check()));
-    monitoring::serve(&lifecycle.tasks, port, routes, Arc::new(server.tls().clients().clone().into()));
+    security.get_or_init(|| server.tls().clients().clone());
+    probes.attach(routes);
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!(version, cluster = config.cluster, node = config.node, api = %server.api_address(), "name server started");
     Ok(lifecycle.run(STOP_TIMEOUT, server.stop()).await)

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use mq_node::ChannelPool;
 use mq_node::tls::Tls;
+use mq_protocol::health::Finding;
 use mq_raft::{Leadership, RaftGroup};
 use mq_runtime::clock::Clock;
 use mq_runtime::random::Random;
@@ -16,6 +17,7 @@ use tonic::transport::Channel;
 use crate::api::context::RequestContext;
 use crate::command::Command;
 use crate::contact::Contact;
+use crate::disk::DiskSpace;
 use crate::error::NameError;
 use crate::liveness::Liveness;
 use crate::metrics::NameMetrics;
@@ -35,6 +37,7 @@ pub struct Node {
     /// Connections to the other name servers.
     pub peers: ChannelPool,
     pub tls: Tls,
+    pub disk: Arc<DiskSpace>,
     pub clock: Arc<dyn Clock>,
     /// Source of digest mark ids.
     pub random: Random,
@@ -63,6 +66,11 @@ pub enum Leader {
 }
 
 impl Node {
+    /// Runs the health checks of the process.
+    pub fn findings(&self) -> Vec<Finding> {
+        mq_node::health::of_node(&self.tls, self.disk.shortage())
+    }
+
     /// Returns the monotonic time.
     pub fn now_ms(&self) -> u64 {
         self.clock.monotonic_ms()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mq_node::listener::{Bound, Listener, Port};
 use mq_node::tls::{Tls, TlsError};
-use mq_node::{ChannelPool, Deps};
+use mq_node::{ChannelPool, Deps, health};
 use mq_raft::{
     ApplyDeps, Deps as RaftDeps, Fatal, LeaderInfo, RaftGroup, StartError as RaftStartError, Transport,
     WitnessHost, Witnesses, exit_of_store,
@@ -61,8 +61,8 @@ impl StartFailure for StartError {
         match self {
             Self::Store(error) => exit_of_store(error),
             Self::Raft(error) => error.exit(),
-            Self::Bind(_) | Self::Files(_) | Self::Tls(_) => Exit::Config,
-            Self::Socket(_) => Exit::Failed,
+            Self::Files(_) | Self::Tls(_) => Exit::Config,
+            Self::Bind(_) | Self::Socket(_) => Exit::Failed,
         }
     }
 }
@@ -108,6 +108,7 @@ pub struct NameServer {
     api: Listener,
     api_address: SocketAddr,
     tasks: Tasks,
+    shutdown: Shutdown,
     _lock: DataLock,
 }
 
@@ -122,7 +123,7 @@ impl NameServer {
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
         acl::protect_directory(deps.fs.as_ref(), &config.group().dir)?;
         let own = config.name.members.iter().find(|member| member.node == config.node);
-        let host = own.and_then(|own| Some(own.api.rsplit_once(':')?.0.to_owned()));
+        let host = config.advertised_host();
         let tls = Tls::load(&config.tls, &config.node_tls, deps.fs.as_ref(), &config.data, host.as_slice())?;
         let bound = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let transport = Transport::bind_with_tls(&config.raft_listen, tls.nodes().clone()).await?;
@@ -133,7 +134,7 @@ impl NameServer {
         let started = async {
             let host = witness_host(config, raft_deps(&deps, shutdown.clone()), &transport, &space);
             witnesses.start(&config.broker.group, host).await?;
-            start_group(config, &deps, &transport, state.clone(), shutdown).await
+            start_group(config, &deps, &transport, state.clone(), shutdown.clone()).await
         };
         let raft = match started.await {
             Ok(raft) => raft,
@@ -159,6 +160,7 @@ impl NameServer {
             contact: Contact::new(config.limits.route_age_ms_max),
             peers: ChannelPool::new(tls.nodes().clone()),
             tls,
+            disk: space.clone(),
             clock: deps.clock,
             random: deps.random,
             leader_wait: Duration::from_millis(config.limits.leader_wait_ms),
@@ -175,7 +177,7 @@ impl NameServer {
         tasks.spawn("disk", OnError::Log, space.watch(node.raft.clone(), config.data.clone(), tasks.token()));
         let api_address = bound.address();
         let api = api::serve(bound, &node, config, connections);
-        Ok(Self { node, transport, api, api_address, tasks, _lock: lock })
+        Ok(Self { node, transport, api, api_address, tasks, shutdown, _lock: lock })
     }
 
     /// Returns the bound address of the API port.
@@ -207,21 +209,30 @@ impl NameServer {
         self.node.metrics.register(registry);
         self.node.guard.register_metrics(registry, false);
         self.node.tls.register_metrics(registry);
+        let node = Arc::downgrade(&self.node);
+        health::register_metrics(registry, move || {
+            let Some(node) = node.upgrade() else { return Vec::new() };
+            let members = node.witnesses.all().into_iter().chain([node.raft.clone()]);
+            members
+                .flat_map(|member| health::of_group(member.status().into_wire()))
+                .chain(node.findings())
+                .collect()
+        });
     }
 
     /// Returns the `/readyz` check, which passes while this node is in contact with a quorum and can serve
     /// routes.
     #[must_use]
     pub fn readiness(&self) -> Arc<dyn Fn() -> Readiness + Send + Sync> {
-        let node = self.node.clone();
+        let (node, stopping) = (self.node.clone(), self.shutdown.token());
         Arc::new(move || {
             let status = node.raft.status();
             let waiting_for = match (status.not_ready(), node.check_fresh()) {
                 (Some(reason), _) => reason.to_owned(),
                 (None, Err(error)) => error.to_string(),
-                (None, Ok(())) => String::new(),
+                (None, Ok(())) => health::awaited_certificate(&node.tls).unwrap_or_default(),
             };
-            let ready = waiting_for.is_empty();
+            let ready = waiting_for.is_empty() && !stopping.is_cancelled();
             let leader = status.confirmed_leader();
             let reason = serde_json::json!({
                 "group": status.group, "state": status.state.as_str(), "leader": leader, "waiting_for": waiting_for,
@@ -238,7 +249,10 @@ impl NameServer {
         let node = self.node.clone();
         move || {
             let node = node.clone();
-            Box::pin(async move { RaftGroup::check_restart(vec![node.raft.clone()], &node.witnesses).await })
+            Box::pin(async move {
+                health::check_restart(&node.tls)?;
+                RaftGroup::check_restart(vec![node.raft.clone()], &node.witnesses).await
+            })
         }
     }
 

@@ -58,3 +58,12 @@ pub fn request_not_sent(status: &tonic::Status) -> bool {
     std::iter::successors(status.source(), |&error| error.source())
         .any(<dyn Error>::is::<tonic::ConnectError>)
 }
+
+/// Describes a failed request to another node. The message of a transport error names only the layer that noticed it.
+#[doc(hidden)]
+pub fn failure_text(status: &tonic::Status) -> String {
+    match std::iter::successors(status.source(), |&error| error.source()).last() {
+        Some(cause) if !request_not_sent(status) => format!("the connection was lost: {cause}"),
+        _ => status.message().to_owned(),
+    }
+}

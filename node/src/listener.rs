@@ -30,6 +30,7 @@ pub(crate) use self::handshake::starts_with_tls;
 #[doc(hidden)]
 pub use self::handshake::{NodeProtocol, accept_node_or};
 use self::handshake::{Protocol, handshake};
+use crate::rejections::REJECTIONS;
 use crate::tls::Security;
 
 /// Time for a new connection to the Raft or monitoring port to complete its handshake.
@@ -251,6 +252,7 @@ impl Bound {
             security,
             remoting: self.remoting.take(),
             limits,
+            port_number: self.address.port(),
             stop: tasks.token(),
         });
         tasks.spawn("accept connections", OnError::Log, server.accept(self, tasks.clone(), abort.clone()));
@@ -288,6 +290,7 @@ struct Server<H> {
     security: Security,
     remoting: Option<Remoting>,
     limits: Limits,
+    port_number: u16,
     stop: CancellationToken,
 }
 
@@ -296,7 +299,8 @@ impl<H: Handler> Server<H> {
         let own_permits = || Arc::new(Semaphore::new(self.limits.connections as usize));
         let permits = bound.permits.clone().unwrap_or_else(own_permits);
         let next = || async {
-            if self.limits.queue_excess {
+            if self.limits.queue_excess && permits.available_permits() == 0 {
+                REJECTIONS.limit_reached(None, self.port_number);
                 // Only this task takes permits, so the one waited for is still free below.
                 drop(permits.acquire().await);
             }
@@ -304,7 +308,7 @@ impl<H: Handler> Server<H> {
         };
         while let Some((stream, address)) = self.stop.run_until_cancelled(next()).await {
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                tracing::debug!(%address, "rejected a connection: limits.connections_max reached");
+                REJECTIONS.limit_reached(Some(address), self.port_number);
                 continue;
             };
             let (server, abort, peer) =
@@ -335,9 +339,7 @@ impl<H: Handler> Server<H> {
                         (remoting.handler)(RemotingConnection { stream, address, stop: self.stop.clone() })
                             .await;
                     }
-                    Err(_) => {
-                        tracing::debug!(%address, "rejected a connection: limits.connections_max reached")
-                    }
+                    Err(_) => REJECTIONS.limit_reached(Some(address), self.port_number),
                 }
             }
             (Some(Err(_)), _) => tracing::debug!(%address, "connection handshake timed out"),

@@ -2,6 +2,8 @@
 //!
 //! The number and lifetime of connections are limited, so a hung scraper cannot hold resources.
 
+mod slots;
+
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -19,15 +21,13 @@ use mq_runtime::metrics::Metrics;
 use mq_runtime::sockets::{self, Sockets};
 use mq_runtime::tasks::{OnError, Tasks};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt as _;
 
+use self::slots::{Slot, Slots};
 use crate::listener::{HANDSHAKE_TIMEOUT, Io, starts_with_tls};
 use crate::tls::Security;
 
-/// Maximum connections per listener. Further ones wait in the kernel's backlog.
-const CONNECTIONS_MAX: usize = 64;
 /// A connection is closed after this time even if it is active.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(120);
 
@@ -90,16 +90,16 @@ pub fn metrics_routes(
 /// Serves `routes` until `tasks` is shut down. TLS is accepted once `security` is set, so that probes can be served
 /// before the certificate is loaded.
 pub fn serve(tasks: &Tasks, listener: TcpListener, routes: Router, security: Arc<OnceLock<Security>>) {
-    let (listener, permits) = (Sockets::new().listener(listener), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    let (listener, mut slots) = (Sockets::new().listener(listener), Slots::default());
     let connections = tasks.clone();
     let accept = async move {
-        while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        loop {
             let (stream, address) = listener.accept().await;
-            let serving = serve_connection(stream, address, routes.clone(), Arc::clone(&security));
-            let serving = connections.token().run_until_cancelled_owned(serving);
+            let close = connections.token().child_token();
+            let slot = slots.take(close.clone()).await;
+            let serving = serve_connection(stream, address, routes.clone(), Arc::clone(&security), slot);
             connections.spawn("HTTP connection", OnError::Log, async move {
-                drop(tokio::time::timeout(CONNECTION_LIFETIME, serving).await);
-                drop(permit);
+                drop(tokio::time::timeout(CONNECTION_LIFETIME, close.run_until_cancelled(serving)).await);
             });
         }
     };
@@ -113,6 +113,7 @@ async fn serve_connection(
     address: SocketAddr,
     routes: Router,
     security: Arc<OnceLock<Security>>,
+    slot: Arc<Slot>,
 ) {
     let Ok(Some((stream, encrypted))) =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(stream, &security)).await
@@ -121,7 +122,7 @@ async fn serve_connection(
     };
     let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(Origin { address, encrypted });
-        routes.clone().oneshot(request)
+        Arc::clone(&slot).busy_with(routes.clone().oneshot(request))
     });
     if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%address, %error, "HTTP connection failed");

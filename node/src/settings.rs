@@ -1,7 +1,7 @@
 //! What both servers do with their settings besides starting: print them, check them and change the log level.
 
 use std::io::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
 use mq_protocol::cluster::Setting;
@@ -97,6 +97,17 @@ pub struct Resources<'a> {
 pub fn check<T, E: StartFailure>(
     loaded: &Loaded<T>,
     resources: &Resources<'_>,
+    warnings: Vec<String>,
+) -> Result<Exit, NotStarted<E>> {
+    check_with_hosts(loaded, resources, &[], warnings)
+}
+
+/// Like [`check`], and also warns of advertised `hosts` that the certificate does not cover.
+#[doc(hidden)]
+pub fn check_with_hosts<T, E: StartFailure>(
+    loaded: &Loaded<T>,
+    resources: &Resources<'_>,
+    hosts: &[String],
     mut warnings: Vec<String>,
 ) -> Result<Exit, NotStarted<E>> {
     warnings.extend(telemetry::check_environment()?);
@@ -106,12 +117,15 @@ pub fn check<T, E: StartFailure>(
         {
             return Err(loaded.reject(key, format!("`{address}` has the same port as `{other}`")).into());
         }
+        if let Err(error) = address.to_socket_addrs() {
+            warnings.push(format!("{key}: the server cannot start until `{address}` resolves: {error}"));
+        }
     }
     // Without a certificate, loading would generate one in the data directory.
     let off = TlsSection { mode: TlsMode::Off, ..TlsSection::default() };
     let tls = if resources.tls.certificate.is_some() { resources.tls } else { &off };
     let tls =
-        Tls::load(tls, resources.node_tls, &OsFileSystem, Path::new(""), &[]).map_err(
+        Tls::load(tls, resources.node_tls, &OsFileSystem, Path::new(""), hosts).map_err(
             |error| match error {
                 TlsError::Setting { setting, problem } => loaded.reject(setting, problem),
                 TlsError::File { setting, path, source } => {

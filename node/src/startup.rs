@@ -1,7 +1,7 @@
 //! Steps common to the `main` functions of both servers.
 
 use std::error::Error;
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use mq_runtime::shutdown::{Shutdown, Signals};
 use mq_runtime::tasks::Tasks;
 use mq_runtime::telemetry::{self, LogFormat, TelemetryError};
 use mq_store::{Backend, FileSystem, OsFileSystem};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// A server's external dependencies, which tests replace.
 #[derive(Clone)]
@@ -104,10 +105,14 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Installs the SIGTERM and SIGINT handlers.
+    /// Installs the SIGTERM and SIGINT handlers. Ignores SIGHUP, unless the server logs to a terminal.
     pub fn new<E: StartFailure>() -> Result<Self, NotStarted<E>> {
         let failed = |source| NotStarted::System { what: "failed to install signal handlers", source };
         let signals = Signals::new().map_err(failed)?;
+        if !io::stderr().is_terminal() {
+            // systemd takes death by SIGHUP for a clean exit. The handler outlives its stream.
+            drop(signal(SignalKind::hangup()).map_err(failed)?);
+        }
         Ok(Self { shutdown: Shutdown::new(), tasks: Tasks::new(Shutdown::new()), signals })
     }
 

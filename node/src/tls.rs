@@ -9,11 +9,13 @@ mod reload;
 mod settings;
 mod verifier;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mq_runtime::ticks;
+use mq_protocol::health::{Check, Finding};
+use mq_runtime::{host_port, ticks};
 use mq_store::{FileSystem, StoreError};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +34,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Tls {
     clients: Security,
     nodes: NodeTls,
+    /// The advertised hosts, which a configured certificate must cover.
+    hosts: Arc<BTreeSet<String>>,
 }
 
 impl Tls {
@@ -43,7 +47,13 @@ impl Tls {
         data: &Path,
         hosts: &[String],
     ) -> Result<Self, TlsError> {
-        Ok(Self { nodes: NodeTls::new(nodes)?, clients: Security::new(clients, fs, data, hosts)? })
+        let checked =
+            hosts.iter().filter(|host| clients.certificate.is_some() && !host_port::is_wildcard(host));
+        Ok(Self {
+            nodes: NodeTls::new(nodes)?,
+            clients: Security::new(clients, fs, data, hosts)?,
+            hosts: Arc::new(checked.cloned().collect()),
+        })
     }
 
     /// Returns the configuration of the client port, of remoting connections and of the HTTP ports.
@@ -68,6 +78,9 @@ impl Tls {
 
     /// Reloads the files every second until `stop`.
     pub async fn keep_reloading(self, stop: CancellationToken) {
+        if let Some(finding) = self.missing_hosts() {
+            tracing::warn!("{}", finding.text);
+        }
         let polling = async {
             loop {
                 ticks::next(RELOAD_INTERVAL).await;
@@ -80,9 +93,23 @@ impl Tls {
         stop.run_until_cancelled(polling).await;
     }
 
-    /// Returns the problems that need an operator: files that failed to reload and certificates about to expire.
+    /// Returns the problems that need an operator: files that failed to reload, and certificates that are about to
+    /// expire or lack an advertised host.
     pub fn warnings(&self) -> Vec<String> {
-        self.sections().flat_map(|section| section.status().warnings()).collect()
+        self.findings().into_iter().map(|finding| finding.text).collect()
+    }
+
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        self.sections().flat_map(|section| section.status().findings()).chain(self.missing_hosts()).collect()
+    }
+
+    fn missing_hosts(&self) -> Option<Finding> {
+        let certified = self.clients.files()?.status().certified;
+        let certificate = certified.end_entity_cert().ok()?;
+        let missing = self.hosts.iter().filter(|host| verifier::lacks_host(certificate, host));
+        let missing = missing.cloned().reduce(|all, host| format!("{all}, {host}"))?;
+        let text = format!("the certificate of [tls] does not cover {missing}, which this node advertises");
+        Some(Check::CertificateNames.because(text))
     }
 
     /// Registers the metrics of the certificates.

@@ -14,6 +14,8 @@ mod error;
 pub mod explanation;
 pub mod feature_level;
 pub mod headers;
+#[doc(hidden)]
+pub mod health;
 mod member;
 pub mod message;
 pub mod names;

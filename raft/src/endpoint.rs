@@ -184,7 +184,7 @@ impl Endpoint {
             {
                 fence::enforce(owner.context(), rival).await;
             }
-            response.map_err(|status| status.message().to_owned())
+            response.map_err(|status| mq_node::failure_text(&status))
         };
         let response = tokio::time::timeout(timeout, rpc).await;
         let response = response.map_err(|_| format!("no response within {timeout:?}"))??.into_inner();
@@ -205,9 +205,7 @@ impl Endpoint {
 
     /// Checks whether there is capacity to append entries.
     pub(crate) fn check_capacity(&self) -> Result<(), Status> {
-        let to_status = |CapacityExceeded { what, value, limit }: CapacityExceeded| {
-            Status::unavailable(format!("out of capacity: {what} is {value}, the limit is {limit}"))
-        };
+        let to_status = |cause: CapacityExceeded| Status::unavailable(format!("out of capacity: {cause}"));
         self.capacity.get().map_or(Ok(()), |capacity| capacity.append()).map_err(to_status)
     }
 

@@ -4,6 +4,7 @@ use mq_runtime::exit::Exit;
 use mq_store::StoreError;
 use thiserror::Error;
 
+use crate::capacity::CapacityExceeded;
 use crate::view::LeaderInfo;
 
 /// A data directory or a peer has an unexpected identity.
@@ -53,13 +54,11 @@ impl StartError {
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
-            Self::Config(_) | Self::Transport(_) | Self::Apply(ApplyError::FeatureLevel { .. }) => {
-                Exit::Config
-            }
+            Self::Config(_) | Self::Apply(ApplyError::FeatureLevel { .. }) => Exit::Config,
             Self::Identity(_) => Exit::Identity,
             Self::Store(error) | Self::Apply(ApplyError::Store(error)) => exit_of_store(error),
             Self::Apply(ApplyError::Other(_)) => Exit::Damage,
-            Self::Raft(_) => Exit::Failed,
+            Self::Transport(_) | Self::Raft(_) => Exit::Failed,
         }
     }
 }
@@ -227,13 +226,13 @@ pub enum ProposeError {
     #[error("no majority")]
     NoQuorum,
     /// A load limit is exceeded: nothing was proposed.
-    #[error("busy: {what} {value} is above {limit}")]
+    #[error("busy: {}", CapacityExceeded { what, value: *.value, limit: *.limit })]
     Busy {
-        /// Name of the resource.
+        /// Name of the resource, or without a limit, the whole cause.
         what: &'static str,
         /// Its current value.
         value: u64,
-        /// Its limit.
+        /// Its limit, or 0 if the cause is not a limit.
         limit: u64,
     },
     /// The items do not fit into one frame: nothing was proposed.

@@ -91,7 +91,8 @@ fn metrics_response(metrics: &Metrics) -> Response {
     }
 }
 
-fn readiness_response(readiness: Readiness) -> Response {
+#[doc(hidden)]
+pub fn readiness_response(readiness: Readiness) -> Response {
     let status = if readiness.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = serde_json::json!({ "ready": readiness.ready, "reason": readiness.reason });
     (status, Json(body)).into_response()

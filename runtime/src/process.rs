@@ -55,9 +55,10 @@ impl<E: StartFailure> NotStarted<E> {
     /// Returns the exit code for this error.
     pub fn exit(&self) -> Exit {
         match self {
-            Self::Settings(_) | Self::Telemetry(_) | Self::Bind(_) => Exit::Config,
+            Self::Settings(_) | Self::Telemetry(_) => Exit::Config,
             Self::Start(error) => error.exit(),
-            Self::System { .. } => Exit::Failed,
+            // A busy port or a missing address may pass, so a supervisor should try again.
+            Self::Bind(_) | Self::System { .. } => Exit::Failed,
         }
     }
 }

@@ -163,7 +163,7 @@ pub(crate) async fn update_member_address(
     let request = timed(cluster::UpdateMemberAddressRequest { group, id: member.id, raft_address }, timeout);
     let mut client = MemberAdminClient::new(channel);
     let response = within(timeout, client.update_member_address(request)).await;
-    let result = response.map_err(|status| status.message().to_owned())?.result.unwrap_or_default();
+    let result = response.map_err(|status| mq_node::failure_text(&status))?.result.unwrap_or_default();
     check(result).map(drop).map_err(|error| error.message)
 }
 

@@ -26,23 +26,22 @@ pub(crate) async fn fetch(
 ) -> Option<GetStatusResponse> {
     let channel = forwarder.channel(&member.api_address).ok()?;
     let request = async {
-        let (node, group, warnings) = match broker_group.map(str::to_owned) {
+        match broker_group.map(str::to_owned) {
             Some(group) if member.is_witness() => {
                 let response =
                     MemberAdminClient::new(channel).list_members(ListMembersRequest { group }).await;
-                (member.node.clone(), response.ok()?.into_inner().group, Vec::new())
+                let groups = Vec::from_iter(response.ok()?.into_inner().group);
+                Some(GetStatusResponse { node: member.node.clone(), groups, ..Default::default() })
             }
             Some(group) => {
                 let response = BrokerAdminClient::new(channel).get_status(GetStatusRequest { group }).await;
-                return Some(response.ok()?.into_inner());
+                Some(response.ok()?.into_inner())
             }
             None => {
                 let response = RegistryClient::new(channel).get_name_status(GetNameStatusRequest {}).await;
-                let response = response.ok()?.into_inner();
-                (response.node, response.group, response.warnings)
+                Some(mq_protocol::health::node_status(response.ok()?.into_inner()))
             }
-        };
-        Some(GetStatusResponse { node, groups: Vec::from_iter(group), warnings, ..Default::default() })
+        }
     };
     tokio::time::timeout(timeout, request).await.ok()?
 }

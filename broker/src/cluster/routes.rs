@@ -229,12 +229,12 @@ fn require_quorum<T: RegistryResponse>(outcome: Result<T, tonic::Status>) -> Res
         Err(status) if status.code() == tonic::Code::Unimplemented => {
             Err("not a name server's API port".to_owned())
         }
-        Err(status) => Err(status.message().to_owned()),
+        Err(status) => Err(mq_node::failure_text(&status)),
     }
 }
 
 fn unless_transient<T: RegistryResponse>(outcome: Result<T, tonic::Status>) -> Result<T, String> {
-    let response = outcome.map_err(|status| status.message().to_owned())?;
+    let response = outcome.map_err(|status| mq_node::failure_text(&status))?;
     match response.result() {
         Some(result) if result.code >= 50_000 || result.code == ErrorCode::TooManyRequests as i32 => {
             Err(result.message.clone())

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use super::{BrokerConfig, Config, convert};
 use crate::StartError;
 use crate::open_files::Connections;
+use crate::server::advertised_hosts;
 
 const NAME_SERVERS: &str = "name.members";
 
@@ -111,5 +112,6 @@ fn check(loaded: &Loaded<BrokerConfig>) -> Result<Exit, NotStarted<StartError>> 
     let ports = config.remoting.port.iter().enumerate().filter(|(_, port)| !config.is_api_port(port));
     let ports = ports.map(|(index, port)| (format!("remoting.port[{index}].listen"), port.listen.as_str()));
     let listeners = named.into_iter().chain(ports).collect();
-    settings::check(loaded, &Resources { listeners, tls: &config.tls, node_tls: &config.node_tls }, warnings)
+    let resources = Resources { listeners, tls: &config.tls, node_tls: &config.node_tls };
+    settings::check_with_hosts(loaded, &resources, &advertised_hosts(config), warnings)
 }

@@ -3,7 +3,7 @@
 use mq_runtime::host_port;
 use serde::{Deserialize, Serialize};
 
-use super::validate::{check_listen, check_name, in_range, invalid};
+use super::validate::{check_address, check_name, in_range, invalid};
 use super::{BrokerConfig, ConfigError};
 
 /// `[remoting]`: RocketMQ's TCP protocol, which `DefaultMQProducer` and `DefaultMQPushConsumer` use.
@@ -97,7 +97,7 @@ impl BrokerConfig {
             if ports[..index].iter().any(|other| other.group == *group) {
                 return Err(invalid(key("group"), format!("`{group}` is listed twice")));
             }
-            check_listen(&key("listen"), listen)?;
+            check_address(&key("listen"), listen)?;
             if !listen.ends_with(":0") && ports[..index].iter().any(|other| other.listen == *listen) {
                 return Err(invalid(
                     key("listen"),

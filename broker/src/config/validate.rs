@@ -1,7 +1,5 @@
 //! Validation of the broker's settings.
 
-use std::net::ToSocketAddrs;
-
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_runtime::host_port;
 
@@ -34,7 +32,7 @@ impl BrokerConfig {
             ));
         }
         for (key, address) in self.listen_addresses() {
-            check_listen(key, address)?;
+            check_address(key, address)?;
         }
         self.validate_name_servers()?;
         self.validate_groups()?;
@@ -238,15 +236,8 @@ pub(super) fn check_name(key: &str, name: &str) -> Result<(), ConfigError> {
     GroupSection::check_name(name).map_err(|problem| invalid(key, problem))
 }
 
-fn check_address(key: &str, address: &str) -> Result<(), ConfigError> {
+pub(super) fn check_address(key: &str, address: &str) -> Result<(), ConfigError> {
     host_port::check(address).map_err(|problem| invalid(key, problem))
-}
-
-pub(super) fn check_listen(key: &str, address: &str) -> Result<(), ConfigError> {
-    match address.to_socket_addrs().ok().and_then(|mut found| found.next()) {
-        Some(_) => Ok(()),
-        None => Err(invalid(key, format!("`{address}` cannot be resolved as a listen address (host:port)"))),
-    }
 }
 
 #[cfg(test)]

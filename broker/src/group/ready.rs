@@ -22,11 +22,15 @@ pub struct Readiness {
 
 impl Readiness {
     /// A broker that requires credentials serves no client until it has loaded the users.
-    pub(crate) fn unless_lacking_users(mut self, guard: &mq_auth::Guard) -> Self {
-        if guard.lacks_users() {
+    pub(crate) fn unless_lacking_users(self, guard: &mq_auth::Guard) -> Self {
+        self.unless_waiting_for(guard.lacks_users().then_some("the users and rules from the name servers"))
+    }
+
+    pub(crate) fn unless_waiting_for(mut self, reason: Option<&str>) -> Self {
+        if let Some(reason) = reason {
             self.ready = false;
             for group in self.groups.iter_mut().filter(|group| group.waiting_for.is_empty()) {
-                "the users and rules from the name servers".clone_into(&mut group.waiting_for);
+                reason.clone_into(&mut group.waiting_for);
             }
         }
         self
@@ -116,6 +120,7 @@ fn counts(group: &BrokerGroup, status: &GroupStatusView) -> bool {
 pub struct RestartCheck {
     pub(crate) groups: Arc<Groups>,
     pub(crate) witnesses: Arc<Witnesses>,
+    pub(crate) tls: mq_node::tls::Tls,
 }
 
 impl std::fmt::Debug for RestartCheck {
@@ -125,8 +130,10 @@ impl std::fmt::Debug for RestartCheck {
 }
 
 impl RestartCheck {
-    /// Returns the reason if some group might lose its quorum when this broker stops.
+    /// Returns the reason if some group might lose its quorum when this broker stops, or if it has no usable
+    /// certificate to start with.
     pub async fn run(self) -> Result<(), String> {
+        mq_node::health::check_restart(&self.tls)?;
         if let Some(GroupReadiness { group, state, waiting_for, .. }) = absent(&self.groups).next() {
             return Err(format!("{group} is {state} on this node: {waiting_for}"));
         }

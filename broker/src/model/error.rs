@@ -4,7 +4,7 @@
 //! outcome. Only `model/status.rs` maps them to wire codes.
 
 use mq_protocol::cluster::{ItemResult, item_result::Code};
-use mq_raft::{LeaderInfo, Lost, ProposeError, ReadError};
+use mq_raft::{CapacityExceeded, LeaderInfo, Lost, ProposeError, ReadError};
 use mq_store::StoreError;
 
 /// The reason why a request from a client or another node failed.
@@ -20,13 +20,13 @@ pub enum BrokerError {
     #[error("cannot reach a quorum of the broker group")]
     NoQuorum,
     /// A limit of this node or group was reached; a retry may succeed. Nothing was proposed.
-    #[error("busy: {what} reached {value}; the limit is {limit}")]
+    #[error("busy: {}", CapacityExceeded { what, value: *.value, limit: *.limit })]
     Busy {
-        /// The limited quantity.
+        /// The limited quantity, or without a limit, the whole cause.
         what: &'static str,
         /// Its value, including this request.
         value: u64,
-        /// The limit.
+        /// The limit, or 0 if the cause is not a limit.
         limit: u64,
     },
     /// A disk read did not complete before the deadline. Nothing was proposed.

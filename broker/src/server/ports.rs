@@ -9,13 +9,13 @@ use mq_runtime::tasks::OnError;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{StartError, own_client_address, store_host};
+use super::{StartError, own_client_address};
 use crate::cluster::{leader_watch, published};
 use crate::config::{BrokerConfig, ConfigError};
 use crate::frontend;
 use crate::frontend::remoting::{self, RemotingFrontend};
 use crate::open_files::Connections;
-use crate::service::{AdminService, BrokerService, ClusterView};
+use crate::service::{AdminService, BrokerService, ClusterView, StoreHost};
 
 /// Clients with `vipChannelEnabled` subtract this from the port in a route.
 const VIP_OFFSET: u16 = 2;
@@ -60,8 +60,11 @@ impl Ports {
                 sockets.push(Bound::bind("remoting.vip_channel", &vip, Port::Client).await?);
             }
             let address = section.advertise.unwrap_or_else(|| format!("{host}:{}", bound.port()));
-            let port =
-                remoting::Port { broker_group: section.group, store_host: store_host(&address), address };
+            let port = remoting::Port {
+                broker_group: section.group,
+                store_host: StoreHost::resolve(&address),
+                address,
+            };
             groups.push(GroupPort { port, shares_api_port, sockets });
         }
         Ok(Self { client, api, groups })
@@ -121,6 +124,7 @@ impl Ports {
         let routes = remoting(frontend.routes_handler());
         let (mut on_api_port, mut all) = (routes.clone(), Vec::new());
         for GroupPort { port, shares_api_port, sockets } in self.groups {
+            port.store_host.keep_resolving(&port.address, &admin.broker.tasks);
             let serving = remoting(frontend.handler(port));
             all.extend(sockets.into_iter().map(|socket| socket.serve_remoting(serving.clone())));
             if shares_api_port {

@@ -23,13 +23,13 @@ mod routing;
 mod send;
 pub(crate) mod sessions;
 mod settle;
+mod store_host;
 pub(crate) mod subscriptions;
 mod transaction;
 mod transaction_check;
 pub(crate) mod validate;
 pub(crate) mod wire;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -54,6 +54,7 @@ pub(crate) use self::offsets::OffsetQuery;
 use self::placement::ConfirmedTopics;
 pub(crate) use self::relay::{Leader, Replica};
 pub(crate) use self::routing::local::LocalGroup;
+pub(crate) use self::store_host::StoreHost;
 use crate::cluster::availability::Availability;
 use crate::cluster::forward::{Forwarder, Operation};
 use crate::cluster::other_brokers::OtherBrokers;
@@ -85,7 +86,7 @@ pub struct BrokerService {
     /// The address at which clients reach this node.
     pub(crate) client_address: String,
     /// The store host in records that this node writes.
-    store_host: SocketAddr,
+    store_host: StoreHost,
     relayed_heartbeats: Arc<Semaphore>,
     long_polls: Semaphore,
     directories: transaction_check::Directories,
@@ -127,7 +128,7 @@ impl BrokerService {
         config: &BrokerConfig,
         cluster: Arc<ClusterView>,
         client_address: String,
-        store_host: SocketAddr,
+        store_host: StoreHost,
         clock: Arc<dyn Clock>,
         tasks: Tasks,
         tls: Tls,

@@ -219,7 +219,7 @@ impl BrokerService {
             client_id: &cx.client.id,
             producer: request.sequence,
             born_host: cx.client.address,
-            store_host: self.store_host,
+            store_host: self.store_host.get(),
             received_ms: self.clock.wall_ms(),
             term,
             deadline,

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::cluster::registry_client::RegistryClient;
-use mq_protocol::cluster::{GetNameStatusRequest, GroupStatus, ListMembersRequest, MemberStatus};
+use mq_protocol::cluster::{
+    GetNameStatusRequest, GetStatusResponse, GroupStatus, ListMembersRequest, MemberStatus,
+};
+use mq_protocol::health;
 
 use super::request::{AdminResponse, missing_field};
 use super::{Admin, AdminError, BrokerGroupEntry};
@@ -91,30 +94,12 @@ impl GroupView {
 
     /// Returns the problems a member reports, as phrases that follow its name.
     fn member_problems(&self, member: &MemberStatus, status: &GroupStatus) -> Vec<String> {
-        let GroupStatus { state, waiting_for, unavailable, .. } = status;
-        let mut problems = Vec::from_iter(match state.as_str() {
-            "stopped" if waiting_for.is_empty() => Some("is stopped".to_owned()),
-            "stopped" => Some(format!("is stopped: {waiting_for}")),
-            _ if !waiting_for.is_empty() => Some(format!("is waiting for {waiting_for}")),
-            _ if !unavailable.is_empty() => Some(format!("is not ready: {unavailable}")),
-            "leader" | "follower" => None,
-            "learner" if !member.voter => None,
-            _ => Some(format!("is {state}")),
-        });
-        for peer in &status.unreachable {
-            // A peer that this client cannot reach either is reported separately.
-            let is_peer = |view: &&MemberView| view.member.node_id == peer.node_id && view.status.is_ok();
-            if let Some(view) = self.members.iter().find(is_peer) {
-                problems.push(format!("cannot reach {}: {}", view.member.node, peer.reason));
-            }
-        }
-        if !status.name_server_error.is_empty() {
-            problems.push(format!("cannot reach the name servers: {}", status.name_server_error));
-        }
-        if !status.registration_error.is_empty() {
-            problems.push(format!("cannot register the group: {}", status.registration_error));
-        }
-        problems
+        // A peer that this client cannot reach either is reported separately.
+        let responding = |id| {
+            let view = self.members.iter().find(|view| view.member.node_id == id && view.status.is_ok())?;
+            Some(view.member.node.clone())
+        };
+        health::of_member(status, member.voter, responding).into_iter().map(|finding| finding.text).collect()
     }
 }
 
@@ -161,6 +146,15 @@ impl Admin {
     /// Asks the nodes that responded in `status` for problems that need an operator, such as a certificate that expires
     /// soon. Returns pairs of node name and warning.
     pub async fn node_warnings(&self, status: &ClusterStatus) -> Vec<(String, String)> {
+        let of_node = |GetStatusResponse { node, failures, warnings, .. }| {
+            failures.into_iter().chain(warnings).map(move |text| (node.clone(), text))
+        };
+        self.node_statuses(status).await.into_values().flat_map(of_node).collect()
+    }
+
+    /// Returns the reports of the nodes that responded in `status`, by API address.
+    #[doc(hidden)]
+    pub async fn node_statuses(&self, status: &ClusterStatus) -> BTreeMap<String, GetStatusResponse> {
         let groups = status.name_group.iter().map(|group| (group, true));
         let mut nodes = BTreeMap::new();
         for (group, is_name_server) in groups.chain(status.broker_groups.iter().map(|group| (group, false))) {
@@ -169,14 +163,14 @@ impl Admin {
             }
         }
         let requests = nodes.into_iter().map(|(address, (node, is_name_server))| async move {
-            let warnings = if is_name_server {
+            let response = if is_name_server {
                 let get = method!(RegistryClient::get_name_status);
                 let response = self.request_node(address, MEMBER_TIMEOUT, GetNameStatusRequest {}, get).await;
-                response.map(|response| response.warnings)
+                response.map(health::node_status)
             } else {
-                self.broker_status(address, "").await.map(|response| response.warnings)
+                self.broker_status(address, "").await
             };
-            warnings.into_iter().flatten().map(move |warning| (node.clone(), warning))
+            Some((address.clone(), GetStatusResponse { node: node.clone(), ..response.ok()? }))
         });
         futures::future::join_all(requests).await.into_iter().flatten().collect()
     }

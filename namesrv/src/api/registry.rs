@@ -155,11 +155,14 @@ impl Registry for RegistryApi {
         &self,
         _request: Request<GetNameStatusRequest>,
     ) -> Result<Response<GetNameStatusResponse>, Status> {
+        let [warnings, failures] = mq_protocol::health::warnings_and_failures(&self.node.findings());
         Ok(Response::new(GetNameStatusResponse {
             result: Some(status::result(&Ok(false))),
             node: self.node.name.clone(),
             group: Some(self.node.raft.status().into_wire()),
-            warnings: self.node.tls.warnings(),
+            warnings,
+            failures,
+            disk_used_percent: self.node.disk.used_percent(),
         }))
     }
 

@@ -24,9 +24,10 @@ impl Command {
         let (config, warnings) = (&loaded.settings, validate(&loaded)?);
         server::connections(config).map_err(|error| NotStarted::Start(error.into()))?;
         let listeners = config.listen_addresses().map(|(key, address)| (key.to_owned(), address)).into();
-        settings::check(
+        settings::check_with_hosts(
             &loaded,
             &Resources { listeners, tls: &config.tls, node_tls: &config.node_tls },
+            config.advertised_host().as_slice(),
             warnings,
         )
     }

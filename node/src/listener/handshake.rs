@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use super::{Io, NodeIdentity};
+use crate::rejections::REJECTIONS;
 use crate::tls::{self, NodeTls, NodeTlsMode, Security};
 
 pub(super) const HTTP2_PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -39,15 +40,7 @@ pub(super) async fn handshake(
         let first = stream.read_u8().await.ok()?;
         let security = if first == REMOTING { remoting? } else { http2 };
         if !security.allows_plaintext() {
-            match security.nodes().mode() {
-                NodeTlsMode::Required => {
-                    nodes.warn_rejected(
-                        peer,
-                        "it uses plaintext, but tls.mode and node_tls.mode are `required`",
-                    );
-                }
-                _ => tracing::debug!("rejected a plaintext connection: tls.mode is `required`"),
-            }
+            reject_plaintext(&stream, peer, "tls.mode");
             return None;
         }
         if first == REMOTING {
@@ -112,11 +105,15 @@ async fn secure_node(stream: sockets::Connection, peer: SocketAddr, tls: &NodeTl
         let started = read_client_hello(stream, NodeTls::READ_BUFFER_BYTES).await?;
         Some(Box::new(tls.accept(started, peer).await?))
     } else if tls.mode() == NodeTlsMode::Required {
-        tls.warn_rejected(peer, "it uses plaintext, but node_tls.mode is `required`");
+        reject_plaintext(&stream, peer, "node_tls.mode");
         None
     } else {
         Some(Box::new(stream))
     }
+}
+
+fn reject_plaintext(stream: &sockets::Connection, peer: SocketAddr, setting: &str) {
+    REJECTIONS.plaintext(peer, stream.stream().local_addr().ok().map(|address| address.port()), setting);
 }
 
 /// Waits for the first byte without consuming it. Returns `None` if the connection ends first.

@@ -176,7 +176,7 @@ impl NodeTls {
     }
 
     /// Logs, at a limited rate, why a peer was not accepted.
-    pub(crate) fn warn_rejected(&self, peer: SocketAddr, reason: &str) {
+    fn warn_rejected(&self, peer: SocketAddr, reason: &str) {
         // The end of a reason may contain the current time.
         if self.warnings.admit(&format!("{} {reason:.64}", peer.ip())) {
             tracing::warn!(%peer, reason, "rejected a connection to a port for nodes");

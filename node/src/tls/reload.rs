@@ -6,7 +6,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mq_protocol::health::{Check, Finding};
 use parking_lot::{Mutex, RwLock};
+use rustls::sign::CertifiedKey;
 
 use super::TlsError;
 use super::pem::{Identity, PemFile, Validity, date};
@@ -27,16 +29,20 @@ pub(super) struct Status {
     pub section: &'static str,
     /// Of the certificate in use.
     pub validity: Validity,
+    pub certified: Arc<CertifiedKey>,
     /// Why the files on disk are not in use.
     pub failure: Option<String>,
 }
 
 impl Status {
-    pub(super) fn warnings(self) -> impl Iterator<Item = String> {
+    pub(super) fn findings(self) -> impl Iterator<Item = Finding> {
         let failure = |error| {
             format!("failed to reload [{}], so the previous files stay in use: {error}", self.section)
         };
-        self.failure.as_ref().map(failure).into_iter().chain(self.expiry_warning())
+        let failure = self.failure.as_ref().map(failure).map(|text| Check::CertificateFiles.because(text));
+        let check =
+            if self.validity.problem().is_some() { Check::Certificate } else { Check::CertificateExpiry };
+        failure.into_iter().chain(self.expiry_warning().map(|text| check.because(text)))
     }
 
     fn expiry_warning(&self) -> Option<String> {
@@ -73,7 +79,8 @@ impl<T, const N: usize> Reloading<T, N> {
         let identity = Identity::parse(&files[0], &files[1])?;
         let current = RwLock::new(Arc::new(build(&identity, &files)?));
         files[1].warn_if_others_can_read();
-        let status = Mutex::new(Status { section, validity: identity.validity, failure: None });
+        let Identity { validity, certified } = identity;
+        let status = Mutex::new(Status { section, validity, certified, failure: None });
         let previous = Some(files.clone());
         let polls = Mutex::new(Polls { loaded: files, previous, failure_logged: false, expiry_logged: None });
         Ok(Self { paths, build, current, status, polls })
@@ -95,6 +102,7 @@ impl<T, const N: usize> Reloading<T, N> {
         let config = Arc::new((self.build)(&identity, &files)?);
         *self.current.write() = config;
         self.status.lock().validity = identity.validity;
+        self.status.lock().certified = identity.certified;
         let (section, expires) = (self.status().section, date(identity.validity.not_after));
         tracing::info!(section, expires, "reloaded the TLS files");
         polls.loaded = files;

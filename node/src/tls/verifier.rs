@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
+use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use x509_parser::extensions::GeneralName;
@@ -22,6 +24,13 @@ pub(super) fn check_name(certificate: &CertificateDer<'_>, name: &DnsName<'stati
     let presented = listed.map(|each| format!("{each:?}")).collect();
     Err(CertificateError::NotValidForNameContext { expected: ServerName::DnsName(name.clone()), presented }
         .into())
+}
+
+/// Returns whether a client that connects to `host` would find it missing from the certificate.
+pub(super) fn lacks_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let name = ServerName::try_from(host.trim_matches(['[', ']'])).ok();
+    let parsed = ParsedCertificate::try_from(certificate).ok();
+    parsed.zip(name).is_some_and(|(parsed, name)| verify_server_name(&parsed, &name).is_err())
 }
 
 /// Requires a client certificate that `chain` accepts and that has the node name.

@@ -191,7 +191,7 @@ async fn probe(endpoint: &Endpoint, member: &wire::Member) -> Result<wire::Probe
 fn failure_reason(status: &tonic::Status) -> String {
     match status.code() {
         tonic::Code::Unavailable => "not reachable".to_owned(),
-        _ => status.message().to_owned(),
+        _ => mq_node::failure_text(status),
     }
 }
 

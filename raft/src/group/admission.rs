@@ -107,8 +107,8 @@ impl RaftGroup {
     }
 
     fn backlog_error(&self) -> ProposeError {
-        let (value, limit) = (self.inner.uncommitted.bytes(), self.inner.uncommitted.in_flight_limit());
-        ProposeError::Busy { what: "bytes queued behind in-flight frames", value, limit }
+        let what = "earlier writes did not commit in time; a disk or the network is slow";
+        ProposeError::Busy { what, value: self.inner.uncommitted.bytes(), limit: 0 }
     }
 
     /// Reports overload rather than quorum loss if acknowledgements still arrive, only later than the lease
@@ -118,8 +118,8 @@ impl RaftGroup {
         if !self.inner.uncommitted.acknowledged_within(lease) {
             return ProposeError::NoQuorum;
         }
-        let (value, limit) = (self.inner.uncommitted.bytes(), self.inner.uncommitted.window());
-        ProposeError::Busy { what: "uncommitted bytes behind a slow quorum", value, limit }
+        let what = "the other members acknowledge writes too slowly";
+        ProposeError::Busy { what, value: self.inner.uncommitted.bytes(), limit: 0 }
     }
 
     fn has_quorum(&self, running: &Running) -> bool {

@@ -327,7 +327,7 @@ impl Reconfiguration<'_> {
         let rpc = async { peer.control().invite(request).await };
         let response = tokio::time::timeout_at(deadline.into(), rpc).await;
         let response = response.map_err(|_| reject("request timed out".to_owned()))?;
-        let response = response.map_err(|status| reject(status.message().to_owned()))?.into_inner();
+        let response = response.map_err(|status| reject(mq_node::failure_text(&status)))?.into_inner();
         let wire::InviteResponse { header, ready, refused: why, member } = response;
         endpoint.local.check(header.as_ref(), Uuid::Any).map_err(|mismatch| reject(mismatch.to_string()))?;
         let supported = from_wire(header.as_ref().map_or(0, |header| header.max_feature_level));
@@ -393,7 +393,7 @@ impl Reconfiguration<'_> {
         let rpc = async { peer.control().probe(request).await };
         let response = tokio::time::timeout_at(deadline.into(), rpc).await;
         let response = response.map_err(|_| reject("request timed out".to_owned()))?;
-        let response = response.map_err(|status| reject(status.message().to_owned()))?.into_inner();
+        let response = response.map_err(|status| reject(mq_node::failure_text(&status)))?.into_inner();
         let checked = endpoint.local.check_response(response.header.as_ref(), id, Uuid::Equal);
         checked.map_err(|mismatch| reject(mismatch.to_string()))?;
         response.member.ok_or_else(|| reject("the response has no member record".to_owned()))

@@ -17,6 +17,7 @@ pub(crate) mod state;
 
 use std::time::Duration;
 
+use mq_protocol::health::WAITING_FOR_DISK;
 use mq_store::{CommitLog, LogIndex};
 use openraft::RaftMetrics;
 use tokio::time::Instant;
@@ -88,11 +89,8 @@ pub(crate) async fn hand_over(cx: &Context) {
 
 /// Describes the shortage if this member is a witness that is low on disk space.
 pub(crate) fn waiting_for_space(endpoint: &Endpoint) -> Option<String> {
-    let CapacityExceeded { what, value, limit } =
-        endpoint.capacity.get().filter(|_| endpoint.is_witness)?.propose().err()?;
-    Some(format!(
-        "disk space: this witness cannot cover for a data member ({what} is {value}, the limit is {limit})"
-    ))
+    let cause = endpoint.capacity.get().filter(|_| endpoint.is_witness)?.propose().err()?;
+    Some(format!("{WAITING_FOR_DISK}: this witness cannot cover for a data member ({cause})"))
 }
 
 /// Rejects a proposal that would make a witness grow although it is low on space. The witness keeps accepting entries
@@ -103,7 +101,7 @@ pub(crate) fn check_space(endpoint: &Endpoint, running: &Running) -> Result<(), 
         |id| endpoint.local.is_witness(id) && running.raft.voter_ids().any(|voter| voter == id);
     match low.into_iter().filter(|id| is_voting_witness(*id)).count() as u64 {
         value if value > 0 && pacing::is_left_behind(&running.raft, &running.log) => Err(CapacityExceeded {
-            what: "witnesses out of disk space while a data member lags",
+            what: "witnesses out of disk space cannot cover for a lagging data member",
             value,
             limit: 0,
         }),

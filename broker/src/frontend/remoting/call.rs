@@ -56,7 +56,7 @@ impl Call {
     }
 
     pub(super) fn store_host(&self) -> SocketAddr {
-        self.port.store_host
+        self.port.store_host.get()
     }
 
     /// Checks the user's permission on the topic of a message that the request names by its offset.
@@ -108,7 +108,8 @@ impl Operation for Call {
             Err(error) => return Ok(Ok(Rejection::invalid(error.to_string()).into())),
         };
         let Port { broker_group, address, store_host } = Port::clone(&self.port);
-        let request = RemotingRequest { broker_group, frame, address, store_host: store_host.to_string() };
+        let request =
+            RemotingRequest { broker_group, frame, address, store_host: store_host.get().to_string() };
         let malformed = |error: codec::CodecError| Frame::error(response::SYSTEM_ERROR, error.to_string());
         Ok(request.send(peer).await?.map(|response| codec::decode(response).unwrap_or_else(malformed)))
     }

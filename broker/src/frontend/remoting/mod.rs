@@ -36,7 +36,7 @@ use self::failure::{Failure, Result};
 use self::requests::{Handler, reads_queues, spec};
 use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext, TermFence};
 use crate::service::sessions::Session;
-use crate::service::{AdminService, Leader};
+use crate::service::{AdminService, Leader, StoreHost};
 
 /// The broker group that a port serves, and how clients reach the port.
 #[derive(Debug, Clone)]
@@ -45,7 +45,7 @@ pub(crate) struct Port {
     /// The `host:port` in routes.
     pub address: String,
     /// The same address, resolved. Message ids contain it, and admin tools connect to it.
-    pub store_host: SocketAddr,
+    pub store_host: StoreHost,
 }
 
 pub(crate) struct RemotingFrontend {
@@ -82,7 +82,7 @@ impl RemotingFrontend {
     ) -> model::Result<Bytes> {
         let RemotingRequest { broker_group, frame, address, store_host } = request;
         let frame = codec::decode(frame).map_err(|error| InvalidRequest::BadRequest(error.to_string()))?;
-        let store_host = store_host.parse().unwrap_or(SocketAddr::from(([0; 4], 0)));
+        let store_host = StoreHost::new(store_host.parse().unwrap_or(SocketAddr::from(([0; 4], 0))));
         let port = Arc::new(Port { broker_group, address, store_host });
         let unfenced = RequestContext { fence: TermFence::Off, ..cx.clone() };
         call::encode_response(&Call::new(Arc::clone(self), port, frame, unfenced).relay(cx).await?)

@@ -67,8 +67,10 @@ impl Sender {
 }
 
 fn response(port: &Port, topic: &str, message_id: &str, results: &[SendResult]) -> Frame {
-    let ids: Vec<_> =
-        results.iter().map(|result| offset_message_id(port.store_host, result.physical_offset)).collect();
+    let ids: Vec<_> = results
+        .iter()
+        .map(|result| offset_message_id(port.store_host.get(), result.physical_offset))
+        .collect();
     let response = Frame::ok()
         .with("msgId", ids.join(","))
         .with("transactionId", message_id)

@@ -74,6 +74,18 @@ impl DiskMonitor {
         self.used_percent() >= self.refuse_percent
     }
 
+    /// Describes the shortage while sends are rejected.
+    pub(crate) fn shortage(&self) -> Option<String> {
+        let (used, limit) = (self.used_percent(), self.refuse_percent);
+        if self.is_exhausted() {
+            let needed = self.exhausted_bytes() >> 20;
+            return Some(format!(
+                "the disk is full, so the broker rejects all writes: less than {needed} MiB are free"
+            ));
+        }
+        (used >= limit).then(|| format!("the disk is full, so the broker rejects sends: {used}% are used, and disk.refuse_percent is {limit}"))
+    }
+
     /// Rejects a send with `Busy` at or above the watermark.
     #[doc(hidden)]
     pub fn admit(&self) -> Result<(), BrokerError> {
@@ -166,7 +178,9 @@ impl CapacityCheck for GroupCapacity {
         self.disk.require_free(self.disk.exhausted_bytes())?;
         match self.quorum.exhausted.load(Ordering::Relaxed) {
             0 => Ok(()),
-            value => Err(CapacityExceeded { what: "quorum shortfall due to full disks", value, limit: 0 }),
+            value => {
+                Err(CapacityExceeded { what: "the disks of too many members are full", value, limit: 0 })
+            }
         }
     }
 
@@ -199,7 +213,11 @@ impl QuorumCapacity {
     pub fn admit(&self) -> Result<(), BrokerError> {
         match self.full.load(Ordering::Relaxed) {
             0 => Ok(()),
-            value => Err(BrokerError::Busy { what: "quorum shortfall due to disk usage", value, limit: 0 }),
+            value => Err(BrokerError::Busy {
+                what: "the disks of too many members have reached disk.refuse_percent",
+                value,
+                limit: 0,
+            }),
         }
     }
 

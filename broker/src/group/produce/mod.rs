@@ -143,7 +143,8 @@ impl BrokerGroup {
         let bytes = overhead + messages.iter().map(|message| message.body.len()).sum::<usize>();
         let busy = || BrokerError::Busy {
             what: "bytes of sends in flight",
-            value: self.in_flight_max - self.in_flight.available_permits() as u64 + bytes as u64,
+            // Other sends may have ended since the attempt.
+            value: self.in_flight_max + bytes.saturating_sub(self.in_flight.available_permits()) as u64,
             limit: self.in_flight_max,
         };
         let permits = u32::try_from(bytes).map_err(|_| busy())?;

@@ -121,7 +121,7 @@ async fn search(group: &BrokerGroup, request: &FindMessagesRequest, deadline: In
     Ok(found.map_err(|error| match error {
         BrokerError::Storage(StoreError::NotIndexed { from, to, .. }) => {
             let value = to.0.saturating_sub(from.0);
-            BrokerError::Busy { what: "message index lag in bytes", value, limit: 0 }
+            BrokerError::Busy { what: "the message index is still being built", value, limit: 0 }
         }
         other => other,
     })?)

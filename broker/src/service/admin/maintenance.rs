@@ -8,14 +8,15 @@ use mq_protocol::cluster::{
     MarkDigestResponse, ReadDigestRequest, ReadDigestResponse, TransferLeadershipRequest,
 };
 use mq_protocol::command;
+use mq_protocol::health::{self, Check, Finding};
 use mq_protocol::token::ReceiptHandle;
 use mq_raft::TransferError;
 use mq_store::DigestError;
 
 use super::{AdminService, ok};
-use crate::group::encode_command;
 use crate::group::ready::{self, GroupReadiness};
 use crate::group::retention::policy::PurgeOptions;
+use crate::group::{BrokerGroup, encode_command};
 use crate::model::{BrokerError, Error, ErrorCode, InvalidRequest, RequestContext, Result};
 use crate::service::delivery_tracker::{CONFIRM_TIMEOUT, HANDLES_MAX};
 use crate::service::{ClusterView, traced};
@@ -34,18 +35,14 @@ impl AdminService {
         traced(cx, "get_status", async {
             let started =
                 groups.iter().filter(|group| request.group.is_empty() || group.name == request.group);
-            let started = started.map(|group| GroupStatus {
-                uses_name_servers: routes.has_name_servers(),
-                name_server_error: routes.name_server_error().unwrap_or_default(),
-                registration_error: group.registration.reason().unwrap_or_default(),
-                ..group.raft.status().into_wire()
-            });
+            let started = started.map(|group| self.status_of(group));
             // Only on request: clients discover members from the full list, and these groups have none to report.
             let selected = |absent: &GroupReadiness| request.group == "*" || absent.group == request.group;
             let absent = ready::absent(groups).filter(selected).map(|absent| {
                 let GroupReadiness { group, state, waiting_for, leader: _ } = absent;
                 GroupStatus { group, state: state.to_owned(), waiting_for, ..GroupStatus::default() }
             });
+            let [warnings, failures] = health::warnings_and_failures(&self.node_findings());
             Ok(GetStatusResponse {
                 cluster: config.cluster.clone(),
                 node: config.node.clone(),
@@ -53,11 +50,42 @@ impl AdminService {
                 disk_used_percent: self.disk.used_percent(),
                 disk_refuse_percent: self.disk.refuse_percent(),
                 disk_closed: self.disk.is_exhausted(),
-                warnings: self.broker.tls.warnings(),
+                warnings,
+                failures,
                 name_servers: routes.reachable_name_servers(),
             })
         })
         .await
+    }
+
+    fn status_of(&self, group: &BrokerGroup) -> GroupStatus {
+        let routes = &self.broker.cluster.routes;
+        GroupStatus {
+            uses_name_servers: routes.has_name_servers(),
+            name_server_error: routes.name_server_error().unwrap_or_default(),
+            registration_error: group.registration.reason().unwrap_or_default(),
+            ..group.raft.status().into_wire()
+        }
+    }
+
+    fn node_findings(&self) -> Vec<Finding> {
+        // A gateway stores no messages.
+        let full_disk = self.disk.shortage().filter(|_| !self.broker.config.is_gateway());
+        mq_node::health::of_node(&self.broker.tls, full_disk)
+    }
+
+    /// Runs the health checks of the process and of all its members.
+    pub(crate) fn all_findings(&self) -> Vec<Finding> {
+        let groups = &self.broker.cluster.groups;
+        let members = groups.iter().filter(|group| !group.is_retired()).map(|group| self.status_of(group));
+        let witnesses = self.witnesses.all().into_iter().map(|witness| witness.status().into_wire());
+        let absent = ready::absent(groups).map(|group| Check::Serving.because(group.waiting_for));
+        members
+            .chain(witnesses)
+            .flat_map(mq_node::health::of_group)
+            .chain(absent)
+            .chain(self.node_findings())
+            .collect()
     }
 
     /// Appends a mark at which every member computes digests of its state.

@@ -1,16 +1,22 @@
 //! `status`: shows the self-reported status of every member of every group, and conflicting placements.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
 use mq_client::admin::cluster::BrokerGroups;
 use mq_client::admin::{Admin, ClusterStatus, GroupView, MemberView};
+use mq_protocol::cluster::GetStatusResponse;
+use mq_protocol::health;
 use mq_protocol::plan::display;
 use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::output;
+
+/// The reports of the nodes, by API address.
+type Nodes = BTreeMap<String, GetStatusResponse>;
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArguments {
@@ -33,17 +39,38 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &StatusArguments) ->
 async fn show(options: &GlobalOptions) -> CliResult {
     let admin = options.admin()?;
     let status = admin.cluster_status().await?;
-    let (mut problems, mut warnings) = (status.problems(), admin.node_warnings(&status).await);
+    let nodes = admin.node_statuses(&status).await;
+    let (mut problems, mut warnings) = (status.problems(), Vec::new());
+    for report in nodes.values() {
+        problems.extend(report.failures.iter().map(|text| format!("{}: {text}", report.node)));
+        warnings.extend(report.warnings.iter().map(|text| (report.node.clone(), text.clone())));
+    }
+    warnings.extend(groups(&status).filter_map(|group| {
+        let finding = health::of_membership(group.leader()?.status.as_ref().ok()?)?;
+        Some((group.name.clone(), finding.text))
+    }));
     if status.broker_groups.len() > 1 {
         compare_placements(admin, &status, &mut problems, &mut warnings).await;
     }
     if options.json {
-        output::json(&as_json(&status, &problems, &warnings))?;
+        output::json(&as_json(&status, &nodes, &problems, &warnings))?;
     } else {
-        let heading =
-            ["GROUP", "NODE", "STATE", "TERM", "LAST", "COMMITTED", "APPLIED", "LAG", "ROLE", "ADDRESS"];
-        let rows =
-            groups(&status).flat_map(|group| group.members.iter().map(|view| row(group, view))).collect();
+        let heading = [
+            "GROUP",
+            "NODE",
+            "STATE",
+            "TERM",
+            "LAST",
+            "COMMITTED",
+            "APPLIED",
+            "LAG",
+            "ROLE",
+            "ADDRESS",
+            "DISK",
+        ];
+        let rows = groups(&status)
+            .flat_map(|group| group.members.iter().map(|view| row(group, view, &nodes)))
+            .collect();
         output::table(&heading, rows)?;
         warnings.iter().for_each(|(node, text)| output::warning(format!("{node}: {text}")));
     }
@@ -88,7 +115,11 @@ fn address(view: &MemberView) -> &str {
     if member.client_address.is_empty() { &member.api_address } else { &member.client_address }
 }
 
-fn row(group: &GroupView, view: &MemberView) -> Vec<String> {
+fn disk_used_percent(view: &MemberView, nodes: &Nodes) -> Option<u64> {
+    Some(nodes.get(&view.member.api_address)?.disk_used_percent).filter(|percent| *percent > 0)
+}
+
+fn row(group: &GroupView, view: &MemberView, nodes: &Nodes) -> Vec<String> {
     let mut row = vec![group.name.clone(), view.member.node.clone()];
     match &view.status {
         Ok(status) => {
@@ -104,30 +135,36 @@ fn row(group: &GroupView, view: &MemberView) -> Vec<String> {
         }
     }
     row.extend([view.member.role.clone(), address(view).to_owned()]);
+    row.push(disk_used_percent(view, nodes).map_or_else(|| "?".to_owned(), |percent| format!("{percent}%")));
     row
 }
 
-fn as_json(status: &ClusterStatus, problems: &[String], warnings: &[(String, String)]) -> Value {
+fn as_json(
+    status: &ClusterStatus,
+    nodes: &Nodes,
+    problems: &[String],
+    warnings: &[(String, String)],
+) -> Value {
     json!({
         "healthy": problems.is_empty(),
         "complaints": problems,
         "warnings": warnings.iter().map(|(node, text)| format!("{node}: {text}")).collect::<Vec<_>>(),
-        "name_group": status.name_group.as_ref().map(group_json),
-        "broker_groups": status.broker_groups.iter().map(group_json).collect::<Vec<_>>(),
+        "name_group": status.name_group.as_ref().map(|group| group_json(group, nodes)),
+        "broker_groups": status.broker_groups.iter().map(|group| group_json(group, nodes)).collect::<Vec<_>>(),
     })
 }
 
-fn group_json(group: &GroupView) -> Value {
+fn group_json(group: &GroupView, nodes: &Nodes) -> Value {
     let leader = group.leader();
     json!({
         "name": group.name,
         "leader": leader.map(|leader| leader.member.node.clone()),
         "term": leader.and_then(|leader| leader.status.as_ref().ok()).map(|status| status.term),
-        "members": group.members.iter().map(|view| member_json(group, view)).collect::<Vec<_>>(),
+        "members": group.members.iter().map(|view| member_json(group, view, nodes)).collect::<Vec<_>>(),
     })
 }
 
-fn member_json(group: &GroupView, view: &MemberView) -> Value {
+fn member_json(group: &GroupView, view: &MemberView, nodes: &Nodes) -> Value {
     let member = &view.member;
     let mut value = json!({
         "node": member.node,
@@ -154,6 +191,7 @@ fn member_json(group: &GroupView, view: &MemberView) -> Value {
             "log_start": status.log_start,
             "log_end": status.log_end,
             "lag": group.lag(view),
+            "disk_used_percent": disk_used_percent(view, nodes),
         }),
         Err(reason) => json!({ "state": "no answer", "error": reason }),
     };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use maud::{Markup, html};
 use mq_protocol::cluster::{GetConsumerProgressRequest, GetNameStatusRequest, GetStatusRequest, GroupStatus};
+use mq_protocol::health;
 
 use super::consumers::lag_chart;
 use crate::frontend::console::layout::Page;
@@ -35,35 +36,40 @@ impl RaftGroup {
     }
 
     fn health(&self) -> Markup {
-        let works = |view: &GroupStatus| {
-            view.unavailable.is_empty() && ["leader", "follower"].contains(&&*view.state)
-        };
+        let all_respond = self.views().count() == self.members.len();
         match self.leader() {
             None => badge("bad", "No leader"),
-            Some(_) if self.members.iter().all(|member| member.status().is_some_and(works)) => {
-                badge("good", "Healthy")
-            }
+            Some(_) if all_respond && self.failures().is_empty() => badge("good", "Healthy"),
             Some(_) => badge("warn", "Degraded"),
         }
     }
 
-    /// Returns what the members report as needing an operator.
-    fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
+    /// Returns the failed checks that make the group unhealthy.
+    fn failures(&self) -> Vec<String> {
+        // A member that does not respond has a badge of its own.
+        let responding = |id| {
+            let report = self.members.iter().find(|report| report.member.node_id == id)?;
+            report.status().map(|_| report.member.node.clone())
+        };
+        let mut failures = Vec::new();
         for report in &self.members {
             let (Some(node), Some(view)) = (&report.node, report.status()) else { continue };
             let (name, title) = (&node.node, self.title());
-            let of_group = [&view.unavailable, &view.waiting_for, &view.registration_error];
-            let of_group = of_group.into_iter().filter(|text| !text.is_empty());
-            problems.extend(of_group.map(|text| format!("{title} on {name} ({}): {text}", view.state)));
-            problems.extend(node.warnings.iter().map(|text| format!("{name}: {text}")));
-            if !view.name_server_error.is_empty() {
-                problems.push(format!("{name} reaches no name server: {}", view.name_server_error));
-            }
-            if node.disk_closed || (1..=node.disk_used_percent).contains(&node.disk_refuse_percent) {
-                problems.push(format!("{name} rejects sends, because its disk is full."));
-            }
+            let findings = health::of_member(view, report.member.voter, responding);
+            failures.extend(findings.iter().map(|finding| format!("{title}: {name} {}", finding.text)));
+            failures.extend(node.failures.iter().map(|text| format!("{name}: {text}")));
         }
+        failures
+    }
+
+    /// Returns the failures and the warnings.
+    fn problems(&self) -> Vec<String> {
+        let mut problems = self.failures();
+        for node in self.members.iter().filter_map(|report| report.node.as_ref()) {
+            problems.extend(node.warnings.iter().map(|text| format!("{}: {text}", node.node)));
+        }
+        let copies = self.leader().and_then(health::of_membership);
+        problems.extend(copies.map(|finding| format!("{}: {}", self.title(), finding.text)));
         problems
     }
 }
@@ -173,10 +179,12 @@ fn lag(group: &RaftGroup, report: &MemberReport) -> Option<u64> {
 }
 
 fn disk(report: &MemberReport) -> Markup {
-    let Some(node) = report.node.as_ref().filter(|node| node.disk_refuse_percent > 0) else {
+    let Some(node) = report.node.as_ref().filter(|node| node.disk_used_percent > 0) else {
         return html! { (NONE) };
     };
-    let (used, limit) = (node.disk_used_percent, node.disk_refuse_percent);
+    // A name server has no limit in percent.
+    let limit = if node.disk_refuse_percent == 0 { 99 } else { node.disk_refuse_percent };
+    let used = node.disk_used_percent;
     html! {
         meter value=(used) max="100" low=(limit.saturating_sub(10)) high=(limit) optimum="0" aria-hidden="true" {}
         (used) "%"

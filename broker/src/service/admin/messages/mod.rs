@@ -109,7 +109,7 @@ fn indexed(
     });
     match found {
         Err(StoreError::NotIndexed { from, to, .. }) => Err(BrokerError::Busy {
-            what: "message index lag in bytes",
+            what: "the message index is still being built",
             value: to.0.saturating_sub(from.0),
             limit: 0,
         }),

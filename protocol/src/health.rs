@@ -1,0 +1,129 @@
+//! The health checks behind `mqadmin status`, the probes, the console and the alerts.
+//!
+//! The checks of a Raft group are functions of a member's status. A node runs its own checks and reports the results.
+
+use crate::cluster::{GetNameStatusResponse, GetStatusResponse, GroupStatus};
+
+/// The start of `waiting_for` in the status of a witness that is low on space.
+pub const WAITING_FOR_DISK: &str = "disk space";
+
+/// A condition that needs an operator. `docs/operations/monitoring.md` describes each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Check {
+    Serving,
+    Peers,
+    NameServers,
+    Registration,
+    Copies,
+    Disk,
+    WitnessDisk,
+    Certificate,
+    CertificateExpiry,
+    CertificateFiles,
+    CertificateNames,
+    Connections,
+}
+
+impl Check {
+    /// Every check, with its label in the metrics.
+    pub const ALL: [(Self, &str); 12] = [
+        (Self::Serving, "serving"),
+        (Self::Peers, "peers"),
+        (Self::NameServers, "name_servers"),
+        (Self::Registration, "registration"),
+        (Self::Copies, "copies"),
+        (Self::Disk, "disk"),
+        (Self::WitnessDisk, "witness_disk"),
+        (Self::Certificate, "certificate"),
+        (Self::CertificateExpiry, "certificate_expiry"),
+        (Self::CertificateFiles, "certificate_files"),
+        (Self::CertificateNames, "certificate_names"),
+        (Self::Connections, "connections"),
+    ];
+
+    /// Returns whether the cluster counts as healthy although this check fails.
+    #[must_use]
+    pub fn is_warning(self) -> bool {
+        matches!(
+            self,
+            Self::Copies
+                | Self::CertificateExpiry
+                | Self::CertificateFiles
+                | Self::CertificateNames
+                | Self::Connections
+        )
+    }
+
+    /// Returns a failure of this check.
+    #[must_use]
+    pub fn because(self, text: impl Into<String>) -> Finding {
+        Finding { check: self, text: text.into() }
+    }
+}
+
+/// A failed check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    pub check: Check,
+    pub text: String,
+}
+
+/// Returns the `warnings` and the `failures` of a status response.
+#[must_use]
+pub fn warnings_and_failures(findings: &[Finding]) -> [Vec<String>; 2] {
+    [true, false].map(|is_warning| {
+        let selected = findings.iter().filter(|finding| finding.check.is_warning() == is_warning);
+        selected.map(|finding| finding.text.clone()).collect()
+    })
+}
+
+/// Checks a member. Each text follows the member's name. An unreachable peer is left out unless `peer_name` names it.
+pub fn of_member(
+    status: &GroupStatus,
+    is_voter: bool,
+    peer_name: impl Fn(u64) -> Option<String>,
+) -> Vec<Finding> {
+    let GroupStatus { state, waiting_for, unavailable, name_server_error, registration_error, .. } = status;
+    let obstacle = match state.as_str() {
+        "stopped" if waiting_for.is_empty() => Some("is stopped".to_owned()),
+        "stopped" => Some(format!("is stopped: {waiting_for}")),
+        _ if !waiting_for.is_empty() => Some(format!("is waiting for {waiting_for}")),
+        _ if !unavailable.is_empty() => Some(format!("is not ready: {unavailable}")),
+        "leader" | "follower" => None,
+        "learner" if !is_voter => None,
+        _ => Some(format!("is {state}")),
+    };
+    let check = if waiting_for.starts_with(WAITING_FOR_DISK) { Check::WitnessDisk } else { Check::Serving };
+    let mut findings = Vec::from_iter(obstacle.map(|text| check.because(text)));
+    findings.extend(status.unreachable.iter().filter_map(|peer| {
+        Some(Check::Peers.because(format!("cannot reach {}: {}", peer_name(peer.node_id)?, peer.reason)))
+    }));
+    if !name_server_error.is_empty() {
+        findings
+            .push(Check::NameServers.because(format!("cannot reach the name servers: {name_server_error}")));
+    }
+    if !registration_error.is_empty() {
+        findings
+            .push(Check::Registration.because(format!("cannot register the group: {registration_error}")));
+    }
+    findings
+}
+
+/// Checks the membership of a group.
+#[must_use]
+pub fn of_membership(status: &GroupStatus) -> Option<Finding> {
+    let voters: Vec<_> = status.data_members().filter(|member| member.voter).collect();
+    let [only] = voters[..] else { return None };
+    Some(
+        Check::Copies
+            .because(format!("{} has the only copy, so the loss of its disk loses the data", only.node)),
+    )
+}
+
+/// Converts the status of a name server to the form of a broker's.
+#[must_use]
+pub fn node_status(response: GetNameStatusResponse) -> GetStatusResponse {
+    let GetNameStatusResponse { node, group, warnings, failures, disk_used_percent, result: _ } = response;
+    let groups = Vec::from_iter(group);
+    GetStatusResponse { node, groups, warnings, failures, disk_used_percent, ..Default::default() }
+}
