@@ -1,5 +1,7 @@
 //! The audit log: lines with the tracing target `audit`. Text from clients is always quoted.
 
+mod fields;
+
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -7,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tracing::field::display;
 
+pub(crate) use self::fields::fields;
 use crate::caller::Identity;
 use crate::{Caller, Denial, DenialKind};
 

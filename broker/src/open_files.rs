@@ -1,4 +1,4 @@
-//! Derives the connection limits from the file descriptors left after reserving those for files.
+//! Divides the file descriptors between the caches of open files and the connections.
 
 use mq_runtime::open_files;
 use mq_store::state::STATE_FILES;
@@ -6,9 +6,12 @@ use mq_store::state::STATE_FILES;
 use crate::config::{BrokerConfig, ConfigError};
 
 /// Descriptors for Raft, metrics and probe connections, their listeners, logging and the async runtimes.
+/// Under a low limit, they get a quarter of it.
 const RESERVED_PER_PROCESS: u64 = 512;
 /// Descriptors for a group's identity, index, checkpoints and snapshots in transit.
 const RESERVED_PER_GROUP: u64 = 64;
+/// A cache does not shrink below this, which is also the minimum of RocksDB.
+const CACHE_FILES_MIN: u64 = 20;
 const CLIENTS_PER_API_CONNECTION: u32 = 4;
 const API_CONNECTIONS_MIN: u32 = 16;
 
@@ -21,6 +24,8 @@ pub struct Connections {
     pub api: u32,
     /// Total number of descriptors that the process may use.
     pub files: u64,
+    /// The open ConsumeQueue files, segments and state files of each group.
+    caches: [u32; 3],
 }
 
 impl Connections {
@@ -29,26 +34,46 @@ impl Connections {
         Self::within(config, open_files::raise())
     }
 
+    /// Sets the sizes of the file caches that these limits assume.
+    pub fn resize_caches(&self, config: &mut BrokerConfig) {
+        let [queue_files, segment_files, state_files] = self.caches;
+        if self.caches != configured_caches(config) {
+            tracing::warn!(
+                files = self.files,
+                queue_files,
+                segment_files,
+                state_files,
+                "open-file limit reduces the file caches"
+            );
+        }
+        (config.limits.queue_files_max, config.limits.segment_files_max) = (queue_files, segment_files);
+        mq_store::state::limit_open_files(state_files);
+    }
+
     fn within(config: &BrokerConfig, allowed: u64) -> Result<Self, ConfigError> {
         let limits = &config.limits;
         let files = if limits.open_files_max == 0 { allowed } else { allowed.min(limits.open_files_max) };
-        let per_group = RESERVED_PER_GROUP
-            + u64::from(limits.queue_files_max)
-            + u64::from(limits.segment_files_max)
-            + u64::from(STATE_FILES);
+        let groups = config.data_groups().count() as u64;
         let listeners = config.remoting.port.len() as u64 * 2;
         let witnesses = mq_raft::Witnesses::FILES * config.witnessed_groups().len() as u64;
-        let reserved =
-            RESERVED_PER_PROCESS + listeners + witnesses + per_group * config.data_groups().count() as u64;
+        let fixed = RESERVED_PER_PROCESS.min(files / 4) + listeners + witnesses + RESERVED_PER_GROUP * groups;
         let wanted = limits.connections_max + api(limits.connections_max);
-        let settings = "limits.queue_files_max and limits.segment_files_max";
+        let for_caches = files.saturating_sub(fixed + (files / 4).min(wanted.into()));
+        let caches = shrink(configured_caches(config), for_caches / groups.max(1));
+        let reserved = fixed + groups * u64::from(caches.iter().sum::<u32>());
+        let settings = "the number of broker groups";
         let available = open_files::connections(files, reserved, wanted.into(), settings);
         let available = available.map_err(|problem| ConfigError {
             key: "limits.open_files_max".into(),
             problem: problem.to_string(),
         })?;
         if available >= u64::from(wanted) {
-            return Ok(Self { client: limits.connections_max, api: api(limits.connections_max), files });
+            return Ok(Self {
+                client: limits.connections_max,
+                api: api(limits.connections_max),
+                files,
+                caches,
+            });
         }
         let available = u32::try_from(available).unwrap_or(u32::MAX);
         let api = available / (CLIENTS_PER_API_CONNECTION + 1);
@@ -61,8 +86,21 @@ impl Connections {
             wanted = limits.connections_max,
             "open-file limit allows fewer connections than limits.connections_max"
         );
-        Ok(Self { client, api, files })
+        Ok(Self { client, api, files, caches })
     }
+}
+
+fn configured_caches(config: &BrokerConfig) -> [u32; 3] {
+    [config.limits.queue_files_max, config.limits.segment_files_max, STATE_FILES]
+}
+
+/// Reduces the caches in proportion until they fit into `budget`, or have their minimum size.
+fn shrink(caches: [u32; 3], budget: u64) -> [u32; 3] {
+    let total = u64::from(caches.iter().sum::<u32>());
+    caches.map(|size| {
+        let share = (u64::from(size) * budget.min(total) / total).max(CACHE_FILES_MIN);
+        u32::try_from(share).map_or(size, |share| share.min(size))
+    })
 }
 
 fn api(client: u32) -> u32 {
@@ -84,7 +122,7 @@ mod tests {
 
     #[test]
     fn defaults_need_fewer_than_fourteen_thousand_files() {
-        let expected = Connections { client: 10_000, api: 2_500, files: 14_000 };
+        let expected = Connections { client: 10_000, api: 2_500, files: 14_000, caches: [256; 3] };
         assert_eq!(Connections::within(&config(1), 14_000), Ok(expected));
     }
 
@@ -93,11 +131,13 @@ mod tests {
         let few = Connections::within(&config(1), 4_096).expect("enough to start");
         assert_eq!((few.client + few.api, few.files), (4_096 - 1_344, 4_096));
         assert!(few.client > 3 * few.api && few.api > 0, "{few:?}");
-        let error = Connections::within(&config(3), 3_000).expect_err("three groups need 3,008");
+        let small = Connections::within(&config(3), 1_024).expect("the caches shrink");
+        assert_eq!((small.caches, small.client + small.api), ([35; 3], 261));
+        let error = Connections::within(&config(6), 1_024).expect_err("too many groups");
         assert_eq!(error.key, "limits.open_files_max");
         let text = error.to_string();
-        assert!(text.contains("limit of 3000 is too low: need 3008 for files"), "{text}");
-        assert!(text.contains("lower limits.queue_files_max and limits.segment_files_max"), "{text}");
+        assert!(text.contains("limit of 1024 is too low: need 1000 for files"), "{text}");
+        assert!(text.contains("lower the number of broker groups"), "{text}");
     }
 
     #[test]

@@ -116,6 +116,7 @@ impl Broker {
     ) -> Result<Self, StartError> {
         config.validate()?;
         let connections = Connections::within_limits(&config)?;
+        connections.resize_caches(&mut config);
         deps.fs.create_dir_all(&config.data)?;
         let lock = DataLock::acquire(&*deps.fs, &config.data)?;
         let tls = load_tls(&config, &deps)?;

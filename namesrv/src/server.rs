@@ -73,7 +73,7 @@ pub(crate) fn connections(config: &Config) -> Result<u32, FileLimitError> {
     // transit.
     const RESERVED: u64 = 576;
     let (allowed, wanted) = (open_files::raise(), config.limits.connections_max);
-    let reserved = RESERVED
+    let reserved = RESERVED.min(allowed / 3)
         + u64::from(STATE_FILES)
         + config.log.bytes_max / config.log.segment_size
         + Witnesses::FILES * config.broker.group.len() as u64;

@@ -18,6 +18,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use tower::ServiceExt as _;
 
+use crate::process_metrics::ProcessMetrics;
 use crate::rejections::REJECTIONS;
 use crate::tls::Tls;
 
@@ -49,12 +50,13 @@ pub fn check_restart(tls: &Tls) -> Result<(), String> {
     tls.findings().into_iter().find(prevents).map_or(Ok(()), |finding| Err(finding.text))
 }
 
-/// Registers a gauge per check, and the counters of rejected connections. `findings` runs on every scrape.
+/// Registers a gauge per check, and the metrics of the process. `findings` runs on every scrape.
 pub fn register_metrics(
     registry: &mut Registry,
     findings: impl Fn() -> Vec<Finding> + Send + Sync + 'static,
 ) {
     registry.register_collector(Box::new(Checks(Box::new(findings))));
+    registry.register_collector(Box::new(ProcessMetrics));
     REJECTIONS.register(registry);
 }
 

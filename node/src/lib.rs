@@ -9,6 +9,7 @@ pub mod exposure;
 pub mod health;
 pub mod listener;
 pub mod monitoring;
+mod process_metrics;
 pub mod properties;
 mod rejections;
 pub mod settings;

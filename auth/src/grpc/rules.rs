@@ -10,6 +10,7 @@ use mq_protocol::{shape, v2};
 use prost::Message as _;
 
 use super::Inspect;
+use crate::audit::fields;
 use crate::{Actions as A, Class, Requirement as R};
 
 pub(super) struct Rule {
@@ -60,7 +61,7 @@ macro_rules! inspect {
     ($class:ident, $type:ty, |$request:pat_param $(, $namespace:ident)?| $requirement:expr) => {
         (Class::$class, Needs::Inspected(|| R::USER, |message, _header| {
             let decoded = <$type>::decode(message)?;
-            let details = if Class::$class == Class::Change { format!("{decoded:?}") } else { String::new() };
+            let details = if Class::$class == Class::Change { fields(&decoded) } else { String::new() };
             let $request = decoded;
             $(let $namespace = Namespace(_header);)?
             Ok(($requirement, details))
@@ -298,7 +299,7 @@ macro_rules! change {
             Class::Change,
             Needs::Inspected(
                 || $requirement,
-                |message, _| Ok(($requirement, format!("{:?}", <$type>::decode(message)?))),
+                |message, _| Ok(($requirement, fields(&<$type>::decode(message)?))),
             ),
         )
     };

@@ -27,11 +27,20 @@ pub use rocks::RocksState;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::{EntryId, StoreError};
 
 /// Maximum number of open table files per state.
 pub const STATE_FILES: u32 = 256;
+
+static OPEN_FILES: AtomicU32 = AtomicU32::new(STATE_FILES);
+
+/// Lowers the number of open table files of the states that this process opens from now on.
+#[doc(hidden)]
+pub fn limit_open_files(files: u32) {
+    OPEN_FILES.fetch_min(files, Ordering::Relaxed);
+}
 
 /// Name of the family that belongs to the store.
 pub const STORE_FAMILY: &str = "store";

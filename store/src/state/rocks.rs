@@ -11,6 +11,7 @@ use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rocksdb::checkpoint::Checkpoint;
@@ -21,7 +22,7 @@ use rocksdb::{
 };
 
 use super::write_cache::WriteCache;
-use super::{Change, FrozenState, Rows, STATE_FILES, STORE_FAMILY, State, WriteBatch};
+use super::{Change, FrozenState, OPEN_FILES, Rows, STATE_FILES, STORE_FAMILY, State, WriteBatch};
 use crate::StoreError;
 use crate::fs::{FileSystem, OpenMode};
 
@@ -243,7 +244,12 @@ fn database_options(create: bool) -> Options {
     // RocksDB's default: a compaction goes before a flush once in ten times.
     let fairness = 10;
     options.set_auto_tuned_ratelimiter(WRITE_RATE_MAX, WRITE_PERIOD_MICROS, fairness);
-    options.set_max_open_files(STATE_FILES.cast_signed());
+    let files = OPEN_FILES.load(Ordering::Relaxed);
+    options.set_max_open_files(files.cast_signed());
+    if files < STATE_FILES {
+        // Each shard of the cache rounds its share up.
+        options.set_table_cache_num_shard_bits(0);
+    }
     options.set_max_file_opening_threads(1);
     options.set_max_manifest_file_size(MANIFEST_BYTES);
     options.set_manifest_preallocation_size(64 << 10);

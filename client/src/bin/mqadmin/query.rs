@@ -159,13 +159,14 @@ pub(crate) async fn by_key(options: &GlobalOptions, arguments: QueryByKey) -> Cl
     let rows = found.iter().map(|(group, message)| {
         let QueueRecord { offset, log_offset, store_time, message_id, .. } =
             message.record.clone().unwrap_or_default();
-        let numbers = [u64::from(message.queue), offset, log_offset, store_time];
+        let numbers = [u64::from(message.queue), offset, log_offset];
         [printable::text(message_id), group.clone()]
             .into_iter()
             .chain(numbers.map(|number| number.to_string()))
+            .chain([printable::time(store_time)])
             .collect()
     });
-    let heading = ["MESSAGE ID", "BROKER GROUP", "QUEUE", "OFFSET", "LOG OFFSET", "STORED (MS)"];
+    let heading = ["MESSAGE ID", "BROKER GROUP", "QUEUE", "OFFSET", "LOG OFFSET", "STORED"];
     output::table(&heading, rows.collect())?;
     if more {
         output::line(format!("Showing the newest {} matches; more exist.", found.len()))?;

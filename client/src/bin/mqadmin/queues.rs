@@ -54,11 +54,17 @@ pub(crate) async fn topic_status(options: &GlobalOptions, arguments: TopicStatus
                 "broker_group": group, "queue": queue.queue, "min": queue.min_offset, "max": queue.max_offset,
                 "last_stored_ms": stored,
             }));
-            let numbers = [u64::from(queue.queue), queue.min_offset, queue.max_offset, *stored];
-            rows.push(std::iter::once(group.clone()).chain(numbers.iter().map(u64::to_string)).collect());
+            let numbers = [u64::from(queue.queue), queue.min_offset, queue.max_offset];
+            let time = if *stored == 0 { "-".to_owned() } else { printable::time(*stored) };
+            rows.push(
+                std::iter::once(group.clone())
+                    .chain(numbers.iter().map(u64::to_string))
+                    .chain([time])
+                    .collect(),
+            );
         }
     }
-    output::records(options, values, &["BROKER GROUP", "QUEUE", "MIN", "MAX", "LAST STORED (MS)"], rows)?;
+    output::records(options, values, &["BROKER GROUP", "QUEUE", "MIN", "MAX", "LAST STORED"], rows)?;
     output::check_complete(&gaps)
 }
 
@@ -131,7 +137,7 @@ pub(crate) fn show(options: &GlobalOptions, topic: &str, queue: u32, record: &Qu
     output::line(format!("queue        {queue}"))?;
     output::line(format!("offset       {}", record.offset))?;
     output::line(format!("log offset   {}", record.log_offset))?;
-    output::line(format!("stored (ms)  {}", record.store_time))?;
+    output::line(format!("stored       {}", printable::time(record.store_time)))?;
     let mut properties: Vec<_> = record.properties.iter().collect();
     properties.sort();
     for (key, value) in properties {
