@@ -7,6 +7,7 @@ mod cluster_objects;
 mod cluster_script;
 mod deploy;
 mod group_outage;
+mod health;
 mod membership;
 mod messages;
 mod metadata;

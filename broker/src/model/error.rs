@@ -159,8 +159,9 @@ fn leader_text(leader: Option<&LeaderInfo>) -> String {
 impl BrokerError {
     /// Returns the error for a consumer group that has too many messages in flight.
     pub(crate) fn in_flight_limit() -> Self {
-        let limit = super::MAX_IN_FLIGHT_PER_QUEUE;
-        Self::Busy { what: "in-flight messages of the consumer group and queue", value: limit, limit }
+        // The room of a queue also depends on its postponed retries and on the other queues.
+        let what = "too many messages are unacknowledged in this queue or in the broker group";
+        Self::Busy { what, value: super::MAX_IN_FLIGHT_PER_QUEUE, limit: 0 }
     }
 
     /// Returns the error for a stored record that cannot be parsed.

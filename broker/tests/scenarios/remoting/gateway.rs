@@ -149,6 +149,11 @@ async fn stopping_leader_forwards_and_never_leads_again() {
         let next = wait_for_leader(&cluster.brokers).await;
         cluster.await_route(&[next + 1, 2 - next]).await;
         assert!(!leaving.readiness()().ready);
+        for path in ["/readyz?any", "/readyz?group=broker-a"] {
+            let request = axum::http::Request::get(path).body(String::new()).expect("a request");
+            let response = tower::ServiceExt::oneshot(leaving.probe_routes(), request).await;
+            assert_eq!(response.expect("a response").status(), 503, "{path}");
+        }
         ok(&mut client, send("orders", 0, "forwarded", &[])).await;
         let back = TransferLeadershipRequest { group: String::new(), target: 1 };
         let result = admin(&cluster.configs[next + 1]).transfer_leadership(back).await.expect("a response");
