@@ -137,6 +137,7 @@ impl Broker {
         deps.fs = Arc::new(HeadroomFs { inner: deps.fs, headroom: Arc::clone(&headroom) });
         let disk = Arc::new(DiskMonitor::new(config.disk.refuse_percent, headroom));
         disk.measure(&config.data);
+        disk.warn_if_too_small(config.log.segment_size * config.data_groups().count() as u64);
         let run = Arc::clone(&disk).run(config.data.clone(), tasks.token());
         tasks.spawn("disk usage", OnError::StopProcess, run);
         tasks.spawn("TLS files", OnError::StopProcess, tls.clone().keep_reloading(tasks.token()));

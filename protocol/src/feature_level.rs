@@ -51,8 +51,11 @@ pub const START_BY_TIME: u32 = 9;
 /// A member of a consumer group records that some of its subscriptions are forbidden.
 pub const FORBIDDEN_SUBSCRIPTIONS: u32 = 9;
 
+/// A frame may start a new segment before the open one is full. Earlier releases would give it another offset.
+pub const EARLY_SEAL: u32 = 10;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 9;
+pub const LATEST: u32 = 10;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

@@ -53,6 +53,8 @@ pub(crate) struct ProposalRequest {
     pub term: Term,
     pub items: Vec<EncodedItem>,
     pub bytes: usize,
+    /// Flags that the frame must have.
+    pub flags: u8,
     pub admitted: Admitted,
     pub response: oneshot::Sender<Outcome>,
     pub claim: Claim,
@@ -180,15 +182,17 @@ impl Proposer {
     async fn propose(&self, batch: Vec<ProposalRequest>, in_flight: &Arc<InFlightFrames>) {
         let Some(term) = batch.first().map(|request| request.term) else { return };
         let mut builder = BodyBuilder::with_capacity(batch.iter().map(|request| request.bytes).sum());
+        let flags = batch.iter().fold(0, |flags, request| flags | request.flags);
         let mut waiters = Vec::with_capacity(batch.len());
         for request in batch {
-            let ProposalRequest { term: _, items, bytes: _, admitted, response, claim: _ } = request;
+            let ProposalRequest { term: _, items, bytes: _, flags: _, admitted, response, claim: _ } =
+                request;
             for item in &items {
                 builder.push(item);
             }
             waiters.push(Waiter { items: items.len(), response, admitted });
         }
-        let proposal = items_proposal(builder, &self.clock, term);
+        let proposal = Proposal { flags, ..items_proposal(builder, &self.clock, term) };
         let bytes = proposal.body.len() as u64;
         in_flight.frames.fetch_add(1, Ordering::AcqRel);
         in_flight.bytes.fetch_add(bytes, Ordering::AcqRel);
@@ -349,7 +353,7 @@ mod tests {
         let admitted = uncommitted.admit(bytes as u64).expect("no limit");
         let items = vec![EncodedItem::new(1, 0, 1, &[b"x"])];
         let claim = Claim::default();
-        (ProposalRequest { term: Term(term), items, bytes, admitted, response, claim }, receiver)
+        (ProposalRequest { term: Term(term), items, bytes, flags: 0, admitted, response, claim }, receiver)
     }
 
     #[test]

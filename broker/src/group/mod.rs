@@ -292,6 +292,12 @@ impl BrokerGroup {
             self.require_level(feature_level::BENCHMARK_TOPIC, "the topic BenchmarkTest")?;
         }
         let item = encode_command(command::TOPIC, command);
+        if command.action() == mq_protocol::cluster::topic_command::Action::Delete {
+            // It lets retention free a full disk.
+            let proposed = self.raft.propose_ignoring_capacity(term, vec![item], deadline).await?;
+            let result = decode_result(proposed.results.first())?;
+            return BrokerError::from_result(&result, &command.name).map_or(Ok(result), Err);
+        }
         self.propose_one(item, &command.name, term, deadline).await
     }
 

@@ -136,6 +136,10 @@ impl Retained {
         self.floor
     }
 
+    pub(crate) fn store_time(&self) -> u64 {
+        self.store_time
+    }
+
     pub(crate) fn due_time(&self) -> u64 {
         self.due_time
     }

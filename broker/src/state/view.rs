@@ -226,6 +226,11 @@ impl StateView {
         self.shared().retained.read().segments()
     }
 
+    /// Returns the store time of the newest message.
+    pub(crate) fn newest_store_time(&self) -> u64 {
+        self.shared().retained.read().store_time()
+    }
+
     /// Returns, per group and topic, the number of messages purged before they were consumed.
     #[must_use]
     pub fn skipped(&self) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, u64)> {

@@ -7,6 +7,7 @@ mod consumers;
 mod generate;
 #[path = "../../../tests/fixtures/generator.rs"]
 mod generator;
+mod level_10;
 mod level_3;
 mod level_4;
 mod level_7;

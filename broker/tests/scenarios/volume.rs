@@ -5,7 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use mq_broker::Config;
-use mq_protocol::cluster::{GetStatusRequest, GetStatusResponse, TransferLeadershipRequest};
+use mq_protocol::cluster::{
+    DeleteExpiredCommitLogRequest, DeleteTopicRequest, GetStatusRequest, GetStatusResponse,
+    TransferLeadershipRequest,
+};
 use mq_protocol::v2;
 use mq_timing::{DEADLINE, speed_bound};
 
@@ -175,6 +178,54 @@ async fn member_with_a_full_volume_transfers_leadership_purges_and_catches_up() 
         status(small).await.log_end == status(large).await.log_end
     })
     .await;
+    let all = digests(&configs).await;
+    assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
+}
+
+/// Only the brokers write to the volumes, and nothing can be freed before the topic is deleted.
+#[tokio::test(flavor = "multi_thread")]
+async fn volumes_smaller_than_a_segment_recover_when_the_topic_is_deleted() {
+    let _permit = test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut configs = cluster(dir.path(), 3);
+    for config in &mut configs {
+        (config.log.segment_size, config.disk.headroom_bytes) = (1 << 30, 4 << 20);
+        (config.disk.clean_forcibly_percent, config.disk.refuse_percent) = (30, 50);
+        config.retention.clean_interval_ms = 200;
+        stable_leader(config);
+    }
+    let running: Vec<_> = configs.iter().map(|config| run_on_a_volume(config, 64)).collect();
+    let (first, client) = (&configs[0], Client::for_node(&configs[0]));
+    wait_until_formed(&configs).await;
+    for topic in ["bulk", "t"] {
+        put_topic(first, topic, v2::MessageType::Normal).await;
+    }
+    wait_until("the volume is full", async || {
+        client.send(message("bulk", vec![1; 512 << 10])).await;
+        wait_until_measured(first, &running[0].1).await;
+        !node_status(first).await.failures.is_empty()
+    })
+    .await;
+    wait_until("the unconsumed messages are the reason", async || {
+        let request = admin_request(DeleteExpiredCommitLogRequest::default());
+        let response =
+            admin(first).delete_expired_commit_log(request).await.expect("a response").into_inner();
+        assert_eq!(response.offset, 0);
+        response.reason.contains("still needs it")
+    })
+    .await;
+
+    wait_until("the topic is deleted", async || {
+        let request = admin_request(DeleteTopicRequest { name: "bulk".into(), ..Default::default() });
+        let result = admin(first).delete_topic(request).await.expect("a response").into_inner();
+        [OK, v2::Code::TopicNotFound as i32].contains(&result.code)
+    })
+    .await;
+    for config in &configs {
+        wait_until("the space is freed", async || node_status(config).await.disk_used_percent < 30).await;
+        assert_eq!(status(config).await.log_start, 1 << 30);
+    }
+    wait_until("sends resume", async || code(&client.send(message("t", "again")).await.status) == OK).await;
     let all = digests(&configs).await;
     assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
 }

@@ -46,6 +46,7 @@ pub const SCRIPTS: &[(&str, &str)] = &[
     ("stale-tail", include_str!("../../scripts/stale-tail")),
     ("cut-off-leader", include_str!("../../scripts/cut-off-leader")),
     ("volumes", include_str!("../../scripts/volumes")),
+    ("early-seal", include_str!("../../scripts/early-seal")),
     ("behind", include_str!("../../scripts/behind")),
     ("full-disk", include_str!("../../scripts/full-disk")),
     ("purged-follower", include_str!("../../scripts/purged-follower")),

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use mq_store::Term;
+use mq_protocol::feature_level::EARLY_SEAL;
 use mq_store::item::EncodedItem;
+use mq_store::{LogEntry, Term};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{mpsc, oneshot};
 
@@ -50,6 +51,31 @@ impl RaftGroup {
         items: Vec<EncodedItem>,
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
+        self.propose_with_flags(term, items, 0, deadline).await
+    }
+
+    /// Like [`Self::propose_ignoring_capacity`], but seals the open segment on every member: the frame starts a new one.
+    #[doc(hidden)]
+    pub async fn propose_in_new_segment(
+        &self,
+        term: Term,
+        items: Vec<EncodedItem>,
+        deadline: Instant,
+    ) -> Result<Proposed, ProposeError> {
+        let level = crate::membership::feature_level::committed(&self.admit(term)?.raft);
+        if level < EARLY_SEAL {
+            return Err(ProposeError::FeatureLevel { required: EARLY_SEAL, level });
+        }
+        self.propose_with_flags(term, items, LogEntry::STARTS_SEGMENT, deadline).await
+    }
+
+    async fn propose_with_flags(
+        &self,
+        term: Term,
+        items: Vec<EncodedItem>,
+        flags: u8,
+        deadline: Instant,
+    ) -> Result<Proposed, ProposeError> {
         let running = self.admit(term)?;
         crate::membership::feature_level::check_proposal(&running.raft, running.required_level, &items)?;
         let bytes: usize = items.iter().map(EncodedItem::len).sum();
@@ -61,7 +87,7 @@ impl RaftGroup {
         let admitted = self.inner.uncommitted.admit(bytes as u64)?;
         let (response, outcome) = oneshot::channel();
         let claim = Claim::default();
-        let request = ProposalRequest { term, items, bytes, admitted, response, claim: claim.clone() };
+        let request = ProposalRequest { term, items, bytes, flags, admitted, response, claim: claim.clone() };
         running.requests.try_send(request).map_err(|e| match e {
             mpsc::error::TrySendError::Full(_) => {
                 let limit = self.inner.cx.config.limits.waiting_calls as u64;

@@ -56,6 +56,10 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
+    /// The flag of a frame that starts a segment even if it fits into the previous one.
+    #[doc(hidden)]
+    pub const STARTS_SEGMENT: u8 = 0x80;
+
     /// Creates an entry with zero item count and times, computing the body's CRC.
     #[must_use]
     pub fn new(kind: FrameKind, id: EntryId, body: Bytes) -> Self {

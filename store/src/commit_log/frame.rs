@@ -11,6 +11,7 @@
 //!   | body (body_len) | zeros to a multiple of 8 |
 //!
 //!   little-endian; total_len = 72 + body_len + padding; 0 = nothing here
+//!   flags    = 0x80: the frame starts a segment, however much room the previous one has
 //!   head_crc = crc32c of the header without head_crc and batch
 //!   prev_crc = head_crc of the frame before; the first frame of a log has the log's chain start
 //!   batch    = node-local: bits 0-14 number of the write batch, bit 15 first frame of its batch,

@@ -15,6 +15,13 @@ impl CommitLog {
         LogOffset(self.shared().physical_start.load(Ordering::Acquire))
     }
 
+    /// Returns the range of offsets that a segment covers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn segment_size(&self) -> u64 {
+        self.shared().config.segment_size
+    }
+
     /// Returns where the log would start after [`Self::drop_below`], or `None` if nothing can be deleted.
     /// Does no I/O.
     #[must_use]

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::entry::{AppendEntry, CommitLogConfig, FlushCallback, PlacedEntry};
+use super::entry::{AppendEntry, CommitLogConfig, FlushCallback, LogEntry, PlacedEntry};
 use super::frame::{FRAME_HEADER_LEN, encode_header, frame_len, place};
 use super::ring::Ring;
 use crate::error::Result;
@@ -141,7 +141,8 @@ impl Tail {
                 let limit = u64::from(config.frame_limit);
                 return Err(StoreError::Limit { what: "bytes of a frame", value: len, limit });
             }
-            let offset = place(end, len, config.segment_size);
+            let room = if entry.flags & LogEntry::STARTS_SEGMENT == 0 { len } else { config.segment_size };
+            let offset = place(end, room, config.segment_size);
             let (header, head_crc) = encode_header(entry, offset, chain);
             if let Some(expected) = expected_head_crc.filter(|expected| *expected != head_crc) {
                 return Err(StoreError::Divergence { index: entry.index, expected, found: head_crc });

@@ -39,6 +39,7 @@ impl DiskReport {
 #[derive(Clone, Copy, Debug)]
 struct MemberProgress {
     applied: LogIndex,
+    log_start: LogOffset,
     active_at: Instant,
 }
 
@@ -81,9 +82,20 @@ impl MemberMonitor {
         active.min().unwrap_or(LogIndex(u64::MAX))
     }
 
+    /// Returns whether this member or a reachable one still has segments below `floor`.
+    pub(crate) fn any_starts_below(&self, status: &GroupStatusView, floor: LogOffset) -> bool {
+        let mut reachable = peers(status).filter(|member| self.fresh_report(member).is_some());
+        status.log_start < floor
+            || reachable.any(|member| self.progress(&status.group, &member.api_address).log_start < floor)
+    }
+
     fn progress(&self, group: &str, api_address: &str) -> MemberProgress {
         let progress = self.progress.lock().get(&(group.to_owned(), api_address.to_owned())).copied();
-        progress.unwrap_or(MemberProgress { applied: LogIndex(0), active_at: self.started_at })
+        progress.unwrap_or(MemberProgress {
+            applied: LogIndex(0),
+            log_start: LogOffset(0),
+            active_at: self.started_at,
+        })
     }
 
     fn fresh_report(&self, member: &MemberView) -> Option<DiskReport> {
@@ -176,10 +188,11 @@ impl MemberMonitor {
             if group.disk.is_exhausted() && remote.group_uuid == group.raft.uuid() {
                 follow_retention_floor(group, LogOffset(remote.log_start));
             }
-            let applied = LogIndex(remote.applied_index);
+            let (applied, log_start) = (LogIndex(remote.applied_index), LogOffset(remote.log_start));
             let mut members = self.progress.lock();
             let entry = members.entry((remote.group, address.clone()));
-            let progress = entry.or_insert(MemberProgress { applied, active_at: self.started_at });
+            let progress = entry.or_insert(MemberProgress { applied, log_start, active_at: self.started_at });
+            progress.log_start = log_start;
             let previous = std::mem::replace(&mut progress.applied, applied);
             if remote.state != GroupState::Stopped.as_str() && !report.exhausted {
                 progress.active_at = report.received_at;

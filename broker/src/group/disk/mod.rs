@@ -30,6 +30,8 @@ const EXHAUSTED_BYTES_MIN: u64 = 4 << 20;
 pub struct DiskMonitor {
     refuse_percent: u64,
     used_percent: AtomicU64,
+    /// Usable bytes of the file system, or 0 until measured.
+    size: AtomicU64,
     /// Free bytes, including the headroom.
     available: AtomicU64,
     headroom: Arc<Headroom>,
@@ -43,7 +45,7 @@ impl DiskMonitor {
     /// Creates a monitor that rejects sends at `refuse_percent`. The disk counts as empty until measured.
     pub fn new(refuse_percent: u64, headroom: Arc<Headroom>) -> Self {
         let (used_percent, available) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-        Self { refuse_percent, used_percent, available, headroom }
+        Self { refuse_percent, used_percent, size: AtomicU64::new(0), available, headroom }
     }
 
     /// Returns the free space below which all proposals are rejected.
@@ -59,6 +61,23 @@ impl DiskMonitor {
     #[doc(hidden)]
     pub fn used_percent(&self) -> u64 {
         self.used_percent.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.size.load(Ordering::Relaxed)
+    }
+
+    /// Warns if the open segments alone, which take up to `segment_bytes`, can make the broker reject sends.
+    pub(crate) fn warn_if_too_small(&self, segment_bytes: u64) {
+        let needed = (segment_bytes + self.headroom.bytes) * 100 / self.refuse_percent.max(1);
+        if segment_bytes > 0 && (1..needed).contains(&self.size()) {
+            tracing::warn!(
+                size_mib = self.size() >> 20,
+                needed_mib = needed >> 20,
+                "the data volume is too small for one segment per broker group, so one message that must be kept can \
+                 keep it full; enlarge it, or create the groups with a lower log.segment_size"
+            );
+        }
     }
 
     fn require_free(&self, bytes: u64) -> Result<(), CapacityExceeded> {
@@ -116,12 +135,13 @@ impl DiskMonitor {
     /// Measures disk usage, and reserves or releases the headroom. On error, keeps the previous values.
     #[doc(hidden)]
     pub fn measure(&self, data: &Path) {
-        let (used, mut available) = match disk_usage(data) {
+        let (used, mut available, size) = match disk_usage(data) {
             Ok(usage) => usage,
             Err(error) => {
                 return tracing::warn!(path = %data.display(), %error, "failed to measure disk usage");
             }
         };
+        self.size.store(size, Ordering::Relaxed);
         let bytes = self.headroom.bytes;
         if self.headroom.is_reserved() {
             // Release as late as possible: whatever is filling the disk would fill the headroom too.
@@ -231,12 +251,13 @@ impl QuorumCapacity {
     }
 }
 
-/// Returns the used percentage as `df` reports it (of the usable space, rounded up) and the free bytes.
-fn disk_usage(data: &Path) -> std::io::Result<(u64, u64)> {
+/// Returns the used percentage as `df` reports it (of the usable space, rounded up), the free and the usable bytes.
+fn disk_usage(data: &Path) -> std::io::Result<(u64, u64, u64)> {
     let stats = rustix::fs::statvfs(data)?;
     let used = stats.f_blocks.saturating_sub(stats.f_bfree);
     let available = stats.f_bavail.saturating_mul(stats.f_frsize);
-    Ok((percent(used, used.saturating_add(stats.f_bavail)), available))
+    let usable = used.saturating_add(stats.f_bavail);
+    Ok((percent(used, usable), available, usable.saturating_mul(stats.f_frsize)))
 }
 
 fn percent(used: u64, usable: u64) -> u64 {
@@ -294,7 +315,7 @@ mod tests {
     #[test]
     fn measures_a_real_file_system() {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let (used, available) = disk_usage(dir.path()).expect("statvfs");
+        let (used, available, _) = disk_usage(dir.path()).expect("statvfs");
         assert!((1..=100).contains(&used) && available > 0, "{used} {available}");
         let headroom = Arc::new(Headroom::new(dir.path(), 1 << 20));
         let monitor = DiskMonitor::new(99, Arc::clone(&headroom));

@@ -1,6 +1,7 @@
 //! Log retention. The leader periodically decides which segments to purge and proposes a new retention floor.
 //! The floor is replicated, so all members retain the same messages; each then deletes its own files.
 
+mod open_segment;
 pub mod policy;
 mod relocate;
 
@@ -11,8 +12,9 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use mq_protocol::cluster::{RetentionCommand, RetentionResult, TimeCommand};
 use mq_protocol::command;
+use mq_raft::GroupStatusView;
 use mq_runtime::ticks;
-use mq_store::{LogOffset, Term};
+use mq_store::{EncodedItem, LogOffset, Term};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{DiskSection, RetentionSection};
@@ -20,7 +22,7 @@ use crate::group::disk::members::MemberMonitor;
 use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command};
 use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
-use policy::{PurgeOptions, RetentionInput, decide};
+use policy::{PurgeOptions, PurgeReason, RetentionInput, decide};
 
 /// How soon a changed `retention.clean_interval_ms` takes effect.
 const SETTINGS_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,6 +35,23 @@ pub struct PurgeResult {
     /// The retention floor after the pass.
     pub bound: RetentionResult,
 }
+
+/// Why a pass purged nothing.
+pub(crate) enum PassError {
+    /// The rules keep the oldest segment, for this reason.
+    Kept(&'static str),
+    Failed(BrokerError),
+}
+
+impl<E: Into<BrokerError>> From<E> for PassError {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+const PINNED: PassError = PassError::Kept(
+    "the oldest segment holds delayed, transactional or dead-lettered messages that are still needed",
+);
 
 /// The subscriptions that other broker groups have recorded.
 pub(crate) trait SubscriptionSource: Send + Sync {
@@ -83,12 +102,38 @@ impl Retention {
                 continue;
             }
             let deadline = Instant::now() + COMMIT_TIMEOUT;
-            if let Err(error) =
-                self.run_pass(&group, leadership.term, PurgeOptions::default(), deadline).await
+            let result = match self.run_pass(&group, leadership.term, PurgeOptions::default(), deadline).await
             {
+                Ok(_) => Ok(()),
+                Err(PassError::Kept(_)) => self.advance_checkpoints(&group, leadership.term, deadline).await,
+                Err(PassError::Failed(error)) => Err(error),
+            };
+            if let Err(error) = result {
                 tracing::warn!(group = group.name, %error, "retention pass failed");
             }
         }
+    }
+
+    /// Writes an entry while purged segments remain on a filling disk. A member deletes them after two checkpoints,
+    /// and a group that rejects sends may write nothing else that would cause one.
+    async fn advance_checkpoints(
+        &self,
+        group: &BrokerGroup,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        let (view, status) = (&group.open()?.view, group.raft.status());
+        if policy::is_filling(&self.disk, self.used_percent(group, &status))
+            && self.members.any_starts_below(&status, view.floor().offset)
+        {
+            group.raft.propose_ignoring_capacity(term, vec![time_item(view.due_time())], deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the highest disk usage among the reachable members.
+    fn used_percent(&self, group: &BrokerGroup, status: &GroupStatusView) -> u64 {
+        self.members.max_used_percent(status).max(group.disk.used_percent())
     }
 
     fn warn_of_overrides(group: &BrokerGroup, stored: &BTreeMap<String, String>) {
@@ -113,15 +158,42 @@ impl Retention {
         term: Term,
         options: PurgeOptions,
         deadline: Instant,
-    ) -> Result<PurgeResult, BrokerError> {
-        let view = group.open()?.view.clone();
-        let segments = view.sealed_segments();
-        if segments.is_empty() {
-            return Ok(unchanged(&view));
+    ) -> Result<PurgeResult, PassError> {
+        let (view, used) = (&group.open()?.view, Self::settings_of(group)?);
+        if view.sealed_segments().is_empty() {
+            let input = self.input(group, &used, view, vec![self.sealable(group, options).await?]);
+            self.select(group, term, (&used, &input), options, deadline).await?;
+            group.raft.propose_in_new_segment(term, vec![time_item(input.due_time)], deadline).await?;
+            tracing::info!(group = group.name, "sealed the open segment early to free disk space");
         }
-        let used = Self::settings_of(group)?;
-        let input = self.input(group, &used, &view, segments);
-        let (due_time, log_end) = (input.due_time, input.log_end);
+        // Also after a seal, since messages may have arrived just before it.
+        let input = self.input(group, &used, view, view.sealed_segments());
+        let (segments, reason) = self.select(group, term, (&used, &input), options, deadline).await?;
+        let count = unpin(group, term, &segments, input.log_end, deadline).await?;
+        let last = *segments[..count].last().ok_or(PINNED)?;
+        // Relocation takes time, during which retention may have been raised.
+        if Self::settings_of(group)? != used {
+            return Err(PassError::Kept("the retention settings have just changed"));
+        }
+        let bound = propose_floor(group, term, input.due_time, last, deadline).await?;
+        if !bound.changed {
+            return Err(PassError::Kept("another pass has just purged the segments"));
+        }
+        let (group, below, reason) = (&group.name, last.end, reason.description());
+        tracing::info!(group, segments = count, %below, reason, "purged log segments");
+        Ok(PurgeResult { segments: count, bound })
+    }
+
+    /// Returns the segments that the policy gives up, pinned or not.
+    async fn select(
+        &self,
+        group: &BrokerGroup,
+        term: Term,
+        (used, input): (&RetentionSection, &RetentionInput),
+        options: PurgeOptions,
+        deadline: Instant,
+    ) -> Result<(Vec<SealedSegment>, PurgeReason), PassError> {
+        let view = &group.open()?.view;
         let decision = |knows_subscriptions: bool| {
             let (settings, disk, state, input) =
                 (used.clone(), self.disk.clone(), view.clone(), input.clone());
@@ -139,26 +211,11 @@ impl Retention {
                 failure.map_or(Ok(decision), Err)
             })
         };
-        if decision(true).await?.is_none() {
-            return Ok(unchanged(&view));
-        }
+        let kept = || PassError::Kept(policy::why_kept(used, &self.disk, input, options));
+        decision(true).await?.ok_or_else(kept)?;
         // A subscription that only another broker group has recorded protects messages too, or must count their loss.
         let knows_subscriptions = self.subscriptions.synchronize(group, term, deadline).await;
-        let Some((segments, reason)) = decision(knows_subscriptions).await? else {
-            return Ok(unchanged(&view));
-        };
-        let count = unpin(group, term, &segments, log_end, deadline).await?;
-        let Some(&last) = segments[..count].last() else { return Ok(unchanged(&view)) };
-        // Relocation takes time, during which retention may have been raised.
-        if Self::settings_of(group)? != used {
-            return Ok(unchanged(&view));
-        }
-        let bound = propose_floor(group, term, due_time, last, deadline).await?;
-        if bound.changed {
-            let (group, below, reason) = (&group.name, last.end, reason.description());
-            tracing::info!(group, segments = count, %below, reason, "purged log segments");
-        }
-        Ok(PurgeResult { segments: if bound.changed { count } else { 0 }, bound })
+        decision(knows_subscriptions).await?.ok_or_else(kept)
     }
 
     fn input(
@@ -177,7 +234,7 @@ impl Retention {
             segments,
             log_end: status.log_end,
             min_matched: self.members.min_matched(&status, window),
-            used_percent: self.members.max_used_percent(&status).max(group.disk.used_percent()),
+            used_percent: self.used_percent(group, &status),
             last_purge_done,
         }
     }
@@ -210,7 +267,12 @@ async fn unpin(
     Ok(scan().await?.0)
 }
 
-fn unchanged(view: &StateView) -> PurgeResult {
+fn time_item(due_time: u64) -> EncodedItem {
+    encode_command(command::TIME, &TimeCommand { due_time })
+}
+
+/// Returns the result of a pass that purged nothing.
+pub(crate) fn unchanged(view: &StateView) -> PurgeResult {
     let floor = view.floor();
     let bound = RetentionResult { changed: false, offset: floor.offset.0, index: floor.index.0 };
     PurgeResult { segments: 0, bound }
@@ -224,10 +286,7 @@ async fn propose_floor(
     deadline: Instant,
 ) -> Result<RetentionResult, BrokerError> {
     let command = RetentionCommand { offset: last.end.0, index: last.last.0 };
-    let items = vec![
-        encode_command(command::TIME, &TimeCommand { due_time }),
-        encode_command(command::RETENTION, &command),
-    ];
+    let items = vec![time_item(due_time), encode_command(command::RETENTION, &command)];
     let proposed = group.raft.propose_ignoring_capacity(term, items, deadline).await?;
     let result = decode_result(proposed.results.get(1))?;
     BrokerError::from_result(&result, "retention").map_or(Ok(result.retention.unwrap_or_default()), Err)

@@ -84,6 +84,31 @@ pub(super) fn needs_space(disk: &DiskSection, used_percent: u64) -> bool {
     used_percent + HURRY_MARGIN_PERCENT >= disk.clean_forcibly_percent.min(disk.refuse_percent)
 }
 
+/// Returns whether a disk is full enough for retention to write entries in order to free space.
+pub(super) fn is_filling(disk: &DiskSection, used_percent: u64) -> bool {
+    used_percent >= disk.clean_percent.min(disk.clean_forcibly_percent).min(disk.refuse_percent)
+}
+
+/// Explains why [`decide`] keeps the oldest segment when an administrator asks for a pass.
+pub(super) fn why_kept(
+    retention: &RetentionSection,
+    disk: &DiskSection,
+    input: &RetentionInput,
+    options: PurgeOptions,
+) -> &'static str {
+    if decide(retention, disk, input, PurgeOptions { past_members: true, ..options }, &mut |_| false)
+        .is_some()
+    {
+        "a lagging member needs the oldest segment; --past-members purges it anyway"
+    } else if !input.last_purge_done {
+        "the files of the previous purge are not deleted yet, and no further segment has expired"
+    } else if input.used_percent < disk.clean_forcibly_percent {
+        "the oldest segment has messages younger than retention.file_reserved_s"
+    } else {
+        "the oldest segment has messages younger than retention.file_reserved_s, and a consumer group or a member still needs it"
+    }
+}
+
 fn expired(
     retention: &RetentionSection,
     disk: &DiskSection,

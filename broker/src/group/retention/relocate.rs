@@ -48,7 +48,7 @@ pub(super) fn plan(
 }
 
 /// Sums the sizes of the pinned records in `range`, stopping once the sum exceeds `limit`.
-fn live_bytes(view: &StateView, range: Range<LogOffset>, limit: u64) -> Result<u64, StoreError> {
+pub(super) fn live_bytes(view: &StateView, range: Range<LogOffset>, limit: u64) -> Result<u64, StoreError> {
     let (mut bytes, mut from) = (0, range.start);
     loop {
         let pins = view.pins_between((from, range.end), SCAN_BATCH)?;

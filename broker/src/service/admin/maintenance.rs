@@ -16,6 +16,7 @@ use mq_store::DigestError;
 use super::{AdminService, ok};
 use crate::group::ready::{self, GroupReadiness};
 use crate::group::retention::policy::PurgeOptions;
+use crate::group::retention::{self, PassError};
 use crate::group::{BrokerGroup, encode_command};
 use crate::model::{BrokerError, Error, ErrorCode, InvalidRequest, RequestContext, Result};
 use crate::service::delivery_tracker::{CONFIRM_TIMEOUT, HANDLES_MAX};
@@ -154,12 +155,17 @@ impl AdminService {
     ) -> Result<DeleteExpiredCommitLogResponse> {
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
             let options = PurgeOptions { any_hour: true, past_members: request.past_members };
-            let purged = self.retention.run_pass(&group, term, options, deadline).await?;
+            let (purged, reason) = match self.retention.run_pass(&group, term, options, deadline).await {
+                Ok(purged) => (purged, ""),
+                Err(PassError::Kept(reason)) => (retention::unchanged(&group.open()?.view), reason),
+                Err(PassError::Failed(error)) => return Err(error.into()),
+            };
             Ok(DeleteExpiredCommitLogResponse {
                 result: Some(ok(purged.bound.changed)),
                 segments: purged.segments as u64,
                 offset: purged.bound.offset,
                 index: purged.bound.index,
+                reason: reason.to_owned(),
             })
         });
         result.await

@@ -24,17 +24,17 @@ use crate::support::{free_ports, message};
 /// The retention bound after each phase.
 const BOUNDS: [u64; 2] = [2 * SEGMENT_BYTES, 4 * SEGMENT_BYTES];
 
-struct Member {
-    node: Node,
-    client: String,
+pub struct Member {
+    pub node: Node,
+    pub client: String,
 }
 
 impl Member {
-    fn new(name: &str) -> Self {
+    pub fn new(name: &str) -> Self {
         Self { node: Node::new(name), client: format!("{HOST}:{}", free_ports::<1>()[0]) }
     }
 
-    fn spawn(&self, generator: &Generator, members: &[&Self], extra: &str) -> Process {
+    pub fn spawn(&self, generator: &Generator, members: &[&Self], extra: &str) -> Process {
         let members = members.iter().map(|Self { node: Node { name, raft, api }, client }| {
             format!(r#"{{ node = "{name}", raft = "{raft}", api = "{api}", client = "{client}" }},"#)
         });
@@ -58,7 +58,7 @@ impl Member {
         generator.spawn(&self.node, &settings)
     }
 
-    async fn connect(&self, phase: &'static str, tokens: &Arc<Tokens>) -> Phase {
+    pub async fn connect(&self, phase: &'static str, tokens: &Arc<Tokens>) -> Phase {
         leader_status(&self.node.api).await;
         Phase::new(phase, &self.node.api, &self.client, tokens)
     }
@@ -67,7 +67,7 @@ impl Member {
         leader_status(&self.node.api).await.log_end
     }
 
-    async fn pad_log(&self, phase: &Phase, end: u64) {
+    pub async fn pad_log(&self, phase: &Phase, end: u64) {
         phase.create_topic("padding", MessageType::Normal).await;
         while self.log_end().await <= end {
             phase.send(message(&phase.name("padding"), vec![b'.'; 8 << 10])).await;

@@ -33,7 +33,11 @@ pub(crate) async fn delete_expired(options: &GlobalOptions, arguments: DeleteExp
     for (group, response) in survey.found {
         values.push(json!({
             "broker_group": group, "segments": response.segments, "log_start": response.offset, "last_index": response.index,
+            "reason": response.reason,
         }));
+        if !response.reason.is_empty() && !options.json {
+            output::note(format!("{group}: nothing was purged: {}", response.reason));
+        }
         rows.push(vec![
             group,
             response.segments.to_string(),
