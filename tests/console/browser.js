@@ -10,10 +10,14 @@ const { chromium } = require('playwright-core');
 const [cluster, bin, screenshots] = process.argv.slice(2);
 const MARKUP = '<img src="/injected" onerror="window.injected = 1">\n<script>window.injected = 1</script> &amp; é';
 const FAILURE_SHOWN_MS = 2000;
+const JSON_BODY = '{"order":12345678901234567890,"city":"杭州","items":[{"note":"<b>"}]}';
+const ZONE = 'Asia/Shanghai';
+const ADMIN = { username: 'admin', password: process.env.MQADMIN_SECRET_KEY };
+const READER = { username: 'reader', password: 'a-secret-of-the-reader' };
 
 const nodeFile = (node, name) => fs.readFileSync(path.join(cluster, node, name), 'utf8');
 const address = (node, port) => nodeFile(node, 'config.toml').match(`${port}_listen = "(.*)"`)[1];
-const consoleOf = (node) => `http://${address(node, 'admin')}`;
+const consoleOf = (node) => `https://${address(node, 'admin')}`;
 const kill = (node) => process.kill(Number(nodeFile(node, 'pid').split(' ')[0]), 'SIGKILL');
 
 function admin(command, input) {
@@ -26,8 +30,50 @@ const press = (page, name) => page.getByRole('button', { name, exact: true }).cl
 const follow = (page, name) => page.locator('main').getByRole('link', { name, exact: true }).first().click();
 const row = (page, ...texts) => texts.reduce((rows, hasText) => rows.filter({ hasText }), page.getByRole('row'));
 const receiveOne = (options) => JSON.parse(admin(`receive -t orders -g billing --max 1 --wait 20s${options}`));
+const notice = (page, hasText) => page.locator('main').getByRole('status').filter({ hasText }).waitFor();
+const tile = (page, hasText) => page.locator('.tiles div', { hasText }).locator('dd');
+const field = (page, name) => page.locator(`[name="${name}"]`);
+const listed = (kind, name) => JSON.parse(admin(`${kind} list`)).filter((copy) => copy[kind] === name);
+const lag = () => JSON.parse(admin('consumerProgress -g billing')).lag;
+const lines = (prefix, count) => Array.from({ length: count }, (_, index) => `${prefix}-${index}`);
+const local = (ms) => new Date(ms).toLocaleString('sv', { timeZone: ZONE });
+const fillTime = (page, name, ms) => field(page, name).fill(local(ms).replace(' ', 'T').replace(/:00$/, ''));
+
+/** Returns a whole second that separates the messages sent before the call from those sent after it. */
+async function nextSecond() {
+  const time = Math.ceil((Date.now() + 1) / 1000) * 1000;
+  while (Date.now() <= time) await new Promise((resolve) => setTimeout(resolve, 20));
+  return time;
+}
+
+/** Runs the search in the form, and returns the sorted bodies on all its pages. */
+async function search(page) {
+  const bodies = [];
+  await page.waitForLoadState();
+  for (let next = page.getByRole('button', { name: 'Search' }); await next.count(); next = page.locator('[rel="next"]')) {
+    await Promise.all([page.waitForEvent('load'), next.click()]);
+    bodies.push(...(await page.locator('.preview').allTextContents()));
+  }
+  return bodies.sort();
+}
+
+async function deleteByName(page, kind, name) {
+  await follow(page, 'Delete');
+  await page.getByLabel('To confirm').fill('another');
+  await press(page, `Delete ${kind}`);
+  await page.getByRole('alert').filter({ hasText: 'nothing was deleted' }).waitFor();
+  await screenshot(page, `delete-${kind}`);
+  await page.getByLabel('To confirm').fill(name);
+  await press(page, `Delete ${kind}`);
+  await notice(page, 'Deleted.');
+}
+
+async function screenshot(page, name) {
+  if (screenshots) await page.screenshot({ path: path.join(screenshots, `${name}.png`), fullPage: true });
+}
 
 let messageId;
+let incident;
 
 /** Each step continues on the page that the one before has left. */
 const steps = {
@@ -48,7 +94,7 @@ const steps = {
     assert.equal(await page.getByLabel('Name', { exact: true }).inputValue(), '<b>"orders');
     await page.getByLabel('Name', { exact: true }).fill('orders');
     await page.keyboard.press('Enter');
-    await page.getByText('Created topic orders').waitFor();
+    await notice(page, 'Created.');
     assert.equal(await page.getByRole('link', { name: /^Queue \d/ }).count(), 6);
   },
 
@@ -106,6 +152,162 @@ const steps = {
     assert.equal(await page.evaluate(() => document.activeElement.value), 'half typed');
   },
 
+  async 'searches by local time, content and key, in pages'(page) {
+    const bodies = lines('during', 40).sort();
+    incident = await nextSecond();
+    admin('send -t orders --key batch', bodies.join('\n'));
+    const end = await nextSecond();
+    admin('send -t orders --key batch', JSON_BODY);
+    await section(page, 'Messages');
+    await field(page, 'topic').fill('orders');
+    await page.getByLabel('Value').fill('batch');
+    assert.deepEqual(await search(page), [...bodies, JSON_BODY]);
+    await page.getByLabel('Value').fill('');
+    await fillTime(page, 'from', incident);
+    await fillTime(page, 'before', end);
+    assert.deepEqual(await search(page), bodies);
+    await screenshot(page, 'second-page');
+    await page.getByLabel('Contains').fill('ring-3');
+    assert.deepEqual(await search(page), bodies.filter((body) => body.includes('ring-3')));
+    const time = page.locator('td time').first();
+    assert.equal(await time.textContent(), local(await time.getAttribute('datetime')));
+  },
+
+  async 'formats JSON without changing a value'(page) {
+    await field(page, 'before').fill('');
+    await page.getByLabel('Contains').fill('杭州');
+    assert.deepEqual(await search(page), [JSON_BODY]);
+    await page.locator('a.id').click();
+    assert.match(await page.locator('#body').textContent(), /^{\n {2}"order": 12345678901234567890,\n/);
+    await screenshot(page, 'json');
+    await follow(page, 'Show as sent');
+    await page.getByText('Format as JSON').waitFor();
+    assert.equal(await page.locator('#body').textContent(), JSON_BODY);
+  },
+
+  async 'skips the backlog that the preview showed, and no later message'(page) {
+    await follow(page, 'billing');
+    await follow(page, 'Reset offsets');
+    await field(page, 'to').selectOption('end');
+    await press(page, 'Preview');
+    assert.equal(await tile(page, 'Skipped').textContent(), '71');
+    admin('send -t orders', lines('late', 6).join('\n'));
+    assert.equal(lag(), 77);
+    await press(page, 'Reset offsets');
+    await notice(page, 'The offsets were reset.');
+    assert.equal(lag(), 6);
+  },
+
+  async 'rewinds to a local time'(page) {
+    await follow(page, 'Reset offsets');
+    await fillTime(page, 'time', incident);
+    await press(page, 'Preview');
+    assert.equal(await tile(page, 'Delivered again').textContent(), '41');
+    await screenshot(page, 'reset');
+    await press(page, 'Reset offsets');
+    await notice(page, 'The offsets were reset.');
+    const received = admin('receive -t orders -g billing --max 47 --wait 20s').trim().split('\n');
+    assert.deepEqual(received.map((line) => JSON.parse(line).body).sort(), [...lines('during', 40), ...lines('late', 6), JSON_BODY].sort());
+  },
+
+  async 'creates, edits and deletes a consumer group'(page) {
+    await section(page, 'Consumer groups');
+    await follow(page, 'Create group');
+    await field(page, 'group').fill('audit');
+    await page.getByLabel('in order').check();
+    await press(page, 'Create group');
+    await follow(page, 'Edit');
+    await page.getByLabel('Retry pauses').fill('2s, 1m');
+    await screenshot(page, 'edit-group');
+    // Saving must not undo this.
+    admin('group create -g audit --max-attempts 5');
+    await press(page, 'Save');
+    await notice(page, 'Saved.');
+    const settings = listed('group', 'audit').map((copy) => [copy.ordered, copy.max_attempts, copy.retry_pauses_ms]);
+    assert.deepEqual(settings, Array(3).fill([true, 5, [2000, 60000]]));
+    await deleteByName(page, 'group', 'audit');
+    assert.deepEqual(listed('group', 'audit'), []);
+  },
+
+  async 'sorts topics and shows their rates'(page) {
+    admin('topic create -t archive');
+    await section(page, 'Topics');
+    for (const [order, first] of [['descending', 'orders'], ['ascending', 'archive']]) {
+      await follow(page, 'Stored messages');
+      await page.locator(`[aria-sort="${order}"]`).waitFor();
+      assert.equal(await page.locator('tbody th').first().textContent(), first);
+    }
+    const rate = row(page, 'archive').locator('td').last();
+    await rate.filter({ hasText: /^0$/ }).waitFor();
+    admin('send -t archive', 'message\n'.repeat(50));
+    await rate.filter({ hasText: /[1-9]/ }).waitFor();
+  },
+
+  async 'edits and deletes a topic'(page) {
+    await follow(page, 'archive');
+    await follow(page, 'Edit');
+    await page.getByLabel('Write queues').fill('2');
+    await page.getByLabel('Access').selectOption('Read only');
+    await press(page, 'Save');
+    await notice(page, 'Saved.');
+    await screenshot(page, 'topic');
+    assert.deepEqual(listed('topic', 'archive').map((copy) => [copy.queues, copy.write_queues, copy.permission]), Array(3).fill([8, 2, 4]));
+    await deleteByName(page, 'topic', 'archive');
+    assert.deepEqual(listed('topic', 'archive'), []);
+  },
+
+  async 'creates a user, who is offered only what its rules allow'(page) {
+    await section(page, 'Users');
+    await follow(page, 'Create user');
+    await field(page, 'user').fill(READER.username);
+    await page.getByLabel('Password').fill(READER.password);
+    await press(page, 'Create user');
+    await follow(page, 'Add rule');
+    await page.getByLabel('Resource').fill('topic:orders');
+    await page.getByLabel('Sub', { exact: true }).check();
+    await screenshot(page, 'rule');
+    await press(page, 'Save rule');
+    await row(page, 'Topic:orders', 'Allow', 'Sub').waitFor();
+    const reader = await open(page.context().browser(), { httpCredentials: READER });
+    const url = `${consoleOf('b2')}/topic?topic=orders`;
+    // run.sh limits the wait for the broker's copy of the rules.
+    while (!(await reader.request.get(url)).ok()) await reader.waitForTimeout(200);
+    await reader.goto(url);
+    assert.deepEqual(await reader.locator('.actions a').allTextContents(), ['Browse messages']);
+    await reader.context().close();
+  },
+
+  async 'changes and removes its rule, disables it and deletes it'(page) {
+    const user = () => JSON.parse(admin('listUser -f reader'))[0];
+    await follow(page, 'Change');
+    await page.getByLabel('Decision').selectOption('Deny');
+    await page.getByLabel('Replace the rule').check();
+    await press(page, 'Save rule');
+    await row(page, 'Topic:orders', 'Deny', 'Sub').waitFor();
+    await follow(page, 'Remove');
+    await page.getByLabel('Remove the rule').check();
+    await press(page, 'Remove rule');
+    await follow(page, 'Edit');
+    await page.getByLabel('Status').selectOption('Disabled');
+    await field(page, 'confirm').check();
+    await press(page, 'Save');
+    await notice(page, 'Saved.');
+    assert.deepEqual(user(), { user: 'reader', type: 'Normal', status: 'disable', rules: [] });
+    await deleteByName(page, 'user', 'reader');
+    assert.equal(user(), undefined);
+  },
+
+  async 'changes a setting on all brokers'(page) {
+    await section(page, 'Settings');
+    await row(page, 'retention.file_reserved_s').getByRole('link').click();
+    await page.getByLabel('Value').fill('7d');
+    await page.getByLabel('deletes messages').check();
+    await press(page, 'Save');
+    await notice(page, 'Saved.');
+    do await page.goto(`${consoleOf('b2')}/settings`);
+    while (!(await row(page, 'retention.file_reserved_s', '604800').count()));
+  },
+
   async 'works without JavaScript'(page) {
     const plain = await open(page.context().browser(), { javaScriptEnabled: false });
     await plain.goto(`${consoleOf('b2')}/topics`);
@@ -152,7 +354,9 @@ const problems = [];
 
 /** Opens a page that records script errors, policy violations and requests that leave its origin. */
 async function open(browser, options) {
-  const page = await browser.newPage({ viewport: { width: 1280, height: 800 }, colorScheme: 'light', ...options });
+  // The browser does not know the cluster's CA.
+  const login = { ignoreHTTPSErrors: true, httpCredentials: ADMIN };
+  const page = await browser.newPage({ viewport: { width: 1280, height: 800 }, colorScheme: 'light', timezoneId: ZONE, ...login, ...options });
   const consoles = ['b1', 'b2'].map(consoleOf);
   page.setDefaultTimeout(90000);
   page.on('pageerror', (error) => problems.push(error.message));
@@ -176,7 +380,7 @@ async function main() {
         throw error;
       });
       assert.deepEqual(problems, []);
-      if (screenshots) await page.screenshot({ path: path.join(screenshots, `${index + 1}.png`), fullPage: true });
+      await screenshot(page, index + 1);
       console.log(`ok: ${name}`);
     }
   } finally {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the web console of a local cluster in headless Chromium.
+# Tests the web console of a secure local cluster in headless Chromium.
 #   tests/console/run.sh BIN_DIR [SCREENSHOT_DIR]
 #   tests/console/run.sh --install                  only installs playwright-core into the build cache
 set -euo pipefail
@@ -34,5 +34,7 @@ finish() {
 }
 trap finish EXIT
 "$root/deploy/cluster.sh" up --dir "$work/cluster" --bin "$1" --port-base auto --timers "$(stable_timers)" --groups 3 \
-  --set console.enabled=true --set limits.invisible_ms_min=100 >/dev/null
+  --secure --set console.enabled=true --set limits.invisible_ms_min=100 >/dev/null
+# shellcheck source=/dev/null
+. "$work/cluster/security/admin.env"
 CHROMIUM=$chromium NODE_PATH=$modules/node_modules timeout 600 node "$here/browser.js" "$work/cluster" "$@"

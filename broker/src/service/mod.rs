@@ -44,7 +44,7 @@ use tracing::Instrument as _;
 pub use self::admin::AdminService;
 pub(crate) use self::admin::{
     Consumers, Gathered, GroupRequest, MemberReport, ProgressScope, QueueProgress, Storage, TopicProgress,
-    TopicSettings, Usage, cluster_progress,
+    TopicSettings, Usage, browse, cluster_progress, reset_preview,
 };
 use self::clients::Clients;
 use self::clients::producers::Producers;

@@ -2,13 +2,16 @@
 
 use std::process::Command;
 
+use mq_protocol::v2;
 use mq_tests::{Background, Cluster, CommandExt, TIMEOUT, bin_dir, block_on, read, wait_for, wait_until};
 
-use super::wire::{Transport, User};
+use super::requests::{heartbeat, messaging, resource};
+use super::wire::{Connection, Transport, User, Verdict};
 use super::{apply, create, new_user};
 
 const MARKUP: &str = "%3Cscript%3Ealert(%22x%22)%3C%2Fscript%3E";
 const ESCAPED: &str = "&lt;script&gt;alert(&quot;x&quot;)&lt;/script&gt;";
+const PASSWORD: &str = "typed-into-the-console";
 
 #[derive(Clone)]
 struct Browser {
@@ -50,7 +53,7 @@ fn console_follows_the_access_rules() {
     create(&cluster, &["own", "foreign"], &["own-readers", "foreign-readers"]);
     cluster.admin("send --topic foreign --key k --body confidential").run();
     let tenant = new_user("tenant", "Pub|Sub|Get|Create Topic:own*, Sub|Get Group:own*");
-    block_on(apply(&cluster, [tenant, new_user("monitor", "Get Cluster:local")].concat()));
+    block_on(apply(&cluster, [tenant, new_user("monitor", "Get Cluster:local, List Topic:*")].concat()));
     let (transport, address) = (Transport::tls(&cluster), cluster.address("b1", "admin"));
     let anonymous = Browser { transport, address, user: None, headers: "Host: localhost" };
 
@@ -72,7 +75,15 @@ fn console_follows_the_access_rules() {
         .expect(403, "POST /topics/new topic=x");
     let monitor = anonymous.logged_in(User::named("monitor"));
     assert!(monitor.expect(200, "/consumers").contains("foreign-readers"));
-    monitor.expect(200, "/clients");
+    assert!(["/topics", "/consumers"].iter().all(|list| !monitor.expect(200, list).contains("/new")));
+    assert!(!monitor.expect(200, "/settings").contains("/setting?"));
+    block_on(async {
+        let mut producer = Connection::new(&admin.transport, &cluster.address("b1", "api"));
+        producer.call(admin.user.as_ref(), &heartbeat("app", &[]).into()).await;
+        let page =
+            monitor.transport.get(&monitor.address, "/clients?filter=produc", monitor.user.as_ref()).await;
+        assert!(page.expect("a response").1.contains(">producers<"));
+    });
     monitor.expect(403, "/messages?topic=foreign");
 
     tenant_is_confined(&anonymous.logged_in(User::named("tenant")));
@@ -81,26 +92,119 @@ fn console_follows_the_access_rules() {
     let copies = ["own-new", "own-fifo", "plain", "x", "other"]
         .map(|name| Some(row(name)?.matches("broker-").count()));
     assert_eq!(copies, [Some(3), Some(1), None, None, None]);
-    for words in
-        [["change", "PutTopic", "own-new"], ["change", "SendMessage", "own"], ["denied", "PutTopic", "other"]]
-    {
-        wait_until("the audit log has the request", || {
+    pages_have_each_message_once(&cluster, &admin);
+    changes_are_guarded(&cluster, &admin);
+    for words in [
+        "tenant change PutTopic own-new",
+        "tenant change SendMessage own",
+        "tenant denied PutTopic other",
+        "tenant denied DeleteTopic own",
+        "tenant denied ResetOffset own",
+        "admin change ResetOffset own-new",
+        "admin change DeleteTopic own-new",
+        "admin change DeleteSubscriptionGroup own-readers",
+        "admin change UpdateSettings default_topic_queues",
+        "admin change ChangeAcl newcomer",
+    ] {
+        wait_until(&format!("the audit log has: {words}"), || {
             let log = read(cluster.path("b1", "log"));
-            log.lines().any(|line| line.contains("tenant") && words.iter().all(|word| line.contains(word)))
+            assert!(!log.contains(PASSWORD));
+            log.lines().any(|line| words.split(' ').all(|word| line.contains(word)))
         });
     }
 }
 
-fn tenant_is_confined(tenant: &Browser) {
-    for change in
-        ["/topics/new topic=own-new", "/topics/new topic=own-fifo&type=FIFO", "/topic/send topic=own&body=b"]
+/// Returns each text of `page` that lies between `start` and the next `end`.
+fn between<'a>(page: &'a str, start: &'a str, end: char) -> impl Iterator<Item = &'a str> {
+    page.split(start).skip(1).filter_map(move |rest| rest.split(end).next())
+}
+
+/// A batch has one store time, and more messages with one key than the index returns at once.
+fn pages_have_each_message_once(cluster: &Cluster, admin: &Browser) {
+    let one = |number: u64| {
+        let keys = vec![if number.is_multiple_of(10) { "other" } else { "a key" }.to_owned()];
+        let system = message!(v2::SystemProperties { message_id: format!("01{number:032X}"), keys: keys });
+        message!(v2::Message {
+            topic: resource("own-fifo"),
+            system_properties: v2::SystemProperties { message_group: Some("g".into()), ..system },
+            body: number.to_string()
+        })
+    };
+    let batch = messaging("SendMessage", v2::SendMessageRequest { messages: (1..=150).map(one).collect() });
+    let reply = block_on(async {
+        let mut connection = Connection::new(&admin.transport, &cluster.address("b1", "client"));
+        connection.call(admin.user.as_ref(), &batch).await
+    });
+    assert_eq!(reply.verdict, Verdict::Succeeded, "{}", reply.detail);
+    let bodies = |query: &str| {
+        let (mut next, mut bodies) = (Some(format!("/messages?{query}")), Vec::<u64>::new());
+        while let Some(page) = next.map(|url| admin.expect(200, &url)) {
+            bodies.extend(
+                between(&page, "class=\"preview\">", '<').map(|body| body.parse::<u64>().expect("a number")),
+            );
+            next = between(&page, "rel=\"next\" href=\"", '"').next().map(|url| url.replace("&amp;", "&"));
+        }
+        bodies
+    };
+    assert_eq!(bodies("topic=own-fifo"), Vec::from_iter((1..=150).rev()));
+    assert_eq!(bodies("topic=own-fifo&q=a+key"), Vec::from_iter((1..=150).rev().filter(|n| n % 10 != 0)));
+    assert_eq!(bodies("topic=own-fifo&by=offset&q=100"), Vec::from_iter(101..=150));
+    for query in
+        ["page=broker-x", "page=broker-a,broker-a", "from=yesterday", "from=2027-01-02&before=2027-01-01"]
     {
+        admin.expect(400, &format!("/messages?topic=own-fifo&{query}"));
+    }
+}
+
+fn changes_are_guarded(cluster: &Cluster, admin: &Browser) {
+    let preview = admin.expect(200, "/consumer/reset?group=own-readers&topic=own-new&to=end");
+    let fields = between(&preview, "type=\"hidden\" name=\"", '>')
+        .map(|field| field.replace("\" value", "").replace('"', ""));
+    let reset = format!("POST /consumer/reset {}", Vec::from_iter(fields).join("&"));
+    assert!(admin.expect(200, &reset).contains("has subscribed"));
+    admin.expect(303, &format!("POST /users/new user=newcomer&password={PASSWORD}"));
+    for (change, confirmation) in [
+        ("/topic/edit topic=own-fifo&queues=2", "allow_reorder=1"),
+        ("/topic/delete topic=own-new", "confirm=own-new"),
+        ("/setting key=default_topic_queues&value=4", "confirm=1"),
+        ("/user/rule user=tenant&resource=topic:own*&decision=Deny&Pub=1", "confirm=1"),
+        ("/user/rule/delete user=tenant&resource=Topic:own*", "confirm=1"),
+        (&format!("/user/edit user=newcomer&password={PASSWORD}2"), "confirm=1"),
+        ("/user/delete user=newcomer", "confirm=newcomer"),
+    ] {
+        assert!(!admin.expect(400, &format!("POST {change}")).contains(PASSWORD));
+        admin.expect(303, &format!("POST {change}&{confirmation}"));
+    }
+    admin.expect(400, "POST /user/delete user=admin&confirm=admin");
+    admin.expect(400, "POST /user/edit user=admin&type=Normal&confirm=1");
+    admin.expect(400, "POST /user/rule/delete user=monitor&resource=&confirm=1");
+    // Forms that were left open.
+    admin.expect(404, "POST /topic/edit topic=own-new&queues=2");
+    cluster.admin("topic create -t own-new").run();
+    assert!(admin.expect(400, &reset).contains("out of date"));
+    admin.expect(303, "POST /consumer/delete group=own-readers&confirm=own-readers");
+    admin.expect(404, "POST /consumer/edit group=own-readers&max_attempts=2");
+}
+
+fn tenant_is_confined(tenant: &Browser) {
+    for change in [
+        "/topics/new topic=own-new",
+        "/topics/new topic=own-fifo&type=FIFO&queues=1",
+        "/topic/send topic=own&body=b",
+    ] {
         tenant.expect(303, &format!("POST {change}"));
     }
     for view in ["/", "/topic?topic=own", "/messages?topic=own", "/consumer?group=own-readers"] {
         let page = tenant.expect(200, view);
         assert!(!page.contains("foreign") && !page.contains("Name servers"), "{view}: {page}");
+        for link in
+            ["/delete", "/consumer/edit", "/consumer/reset", "/dead-letters/group", "/users", "/settings"]
+        {
+            assert!(!page.contains(link), "{view} offers {link}");
+        }
     }
+    assert!(tenant.expect(403, "/topics").contains("/topics/new"));
+    assert!(!tenant.expect(403, "/consumers").contains("/consumers/new"));
     for request in [
         "/topics",
         "/consumers",
@@ -117,6 +221,23 @@ fn tenant_is_confined(tenant: &Browser) {
         "POST /topics/new topic=other",
         "POST /topic/send topic=foreign&body=b",
         "POST /dead-letters/redrive group=own-readers&all=1",
+        "/messages?topic=foreign&from=2020-01-01&contains=conf",
+        "/consumer/reset?group=own-readers&topic=own&to=end",
+        "/users",
+        "/user?user=tenant",
+        "/settings",
+        "POST /topic/edit topic=foreign&permission=4",
+        "POST /topic/delete topic=own&confirm=own",
+        "POST /consumers/new group=own-more",
+        "POST /consumer/edit group=own-readers&max_attempts=1",
+        "POST /consumer/delete group=own-readers&confirm=own-readers",
+        "POST /consumer/reset group=own-readers&topic=own",
+        "POST /users/new user=boss&password=p&type=Super",
+        "POST /user/edit user=tenant&type=Super&confirm=1",
+        "POST /user/delete user=monitor&confirm=monitor",
+        "POST /user/rule user=tenant&resource=*&decision=Allow&All=1",
+        "POST /user/rule/delete user=tenant&resource=Topic:own*&confirm=1",
+        "POST /setting key=permission&value=4&confirm=1",
     ] {
         assert!(!tenant.expect(403, request).contains("confidential"), "{request}");
     }
@@ -159,6 +280,8 @@ fn console_without_authentication_rejects_other_sites_and_escapes_text() {
     browser.expect(303, "POST /topics/new topic=t&queues=1");
     browser.expect(400, "POST /topics/new topic=t");
     browser.expect(400, "POST /topics/new topic=u&queues=-1");
+    browser.expect(403, "POST /users/new user=boss&password=p&type=Super");
+    browser.expect(400, "/topics?sort=Colour");
     browser.expect(414, &format!("/topics?filter={}", "x".repeat(20_000)));
     browser.expect(413, &format!("POST /topic/send topic=t&body={}", "x".repeat(256 << 10)));
     let fields = ["body=", "keys=", "tag=", "properties=name%3D"].map(|field| format!("&{field}{MARKUP}"));
@@ -166,6 +289,7 @@ fn console_without_authentication_rejects_other_sites_and_escapes_text() {
     for (status, request) in [
         (200, "/messages?topic=t".to_owned()),
         (200, format!("/messages?topic=t&q={MARKUP}")),
+        (200, format!("/messages?topic=t&contains={MARKUP}")),
         (200, "/message?topic=t&offset=0".to_owned()),
         (200, format!("/topics?filter={MARKUP}")),
         (400, format!("POST /topics/new topic={MARKUP}")),

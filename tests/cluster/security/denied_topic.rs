@@ -154,6 +154,7 @@ async fn check_reads(cluster: &Cluster, node: &str, topic: &str, wrong: &mut Vec
         }
         let name = topic.replace('%', "%25");
         let mut paths = vec![format!("/messages?topic={name}"), format!("/message?topic={name}&offset=0")];
+        paths.push(format!("/messages?topic={name}&from=2020-01-01&contains={}", &BODY[1..]));
         paths.extend((topic == "%DLQ%g").then(|| "/dead-letters/group?group=g".to_owned()));
         for path in paths {
             let (status, page) = transport.get(&console, &path, Some(&user)).await.expect("a response");

@@ -6,7 +6,9 @@ use std::sync::LazyLock;
 use axum::response::{Html, IntoResponse as _, Response};
 use http::{StatusCode, header};
 use maud::{DOCTYPE, Markup, html};
+use mq_protocol::cluster::GetConfigRequest;
 
+use super::forms::Done;
 use super::session::Session;
 use crate::model::Error;
 
@@ -25,13 +27,15 @@ static ASSETS_VERSION: LazyLock<u64> = LazyLock::new(|| {
 });
 
 /// The sections: the path of each, the prefix of the paths that belong to it, and its name.
-const SECTIONS: [(&str, &str, &str); 6] = [
+const SECTIONS: [(&str, &str, &str); 8] = [
     ("/", "", "Cluster"),
     ("/topics", "/topic", "Topics"),
     ("/consumers", "/consumer", "Consumer groups"),
     ("/clients", "/clients", "Clients"),
     ("/messages", "/message", "Messages"),
     ("/dead-letters", "/dead-letters", "Dead letters"),
+    ("/users", "/user", "Users"),
+    ("/settings", "/setting", "Settings"),
 ];
 
 pub(super) fn asset(path: &str) -> Option<Response> {
@@ -108,6 +112,7 @@ impl Page {
                                 }
                                 div.actions { (self.actions) }
                             }
+                            @if let Some(done) = Done::of(&session.params) { (done.notice()) }
                             (self.body)
                         }
                     }
@@ -120,11 +125,16 @@ impl Page {
 
 fn sidebar(session: &Session, current: &str) -> Markup {
     let config = &session.admin.broker.config;
+    let is_offered = |(path, ..): &(&str, &str, &str)| match *path {
+        "/users" => session.manages_users(),
+        "/settings" | "/clients" => session.permits(&GetConfigRequest {}),
+        _ => true,
+    };
     html! {
         aside {
             a.brand href="/" { img src={ "/assets/icon.svg?v=" (*ASSETS_VERSION) } alt=""; "RaftMQ" }
             nav aria-label="Sections" {
-                @for (path, _, name) in SECTIONS {
+                @for (path, _, name) in SECTIONS.into_iter().filter(is_offered) {
                     a href=(path) aria-current=[(path == current).then_some("page")] { (name) }
                 }
             }
@@ -132,6 +142,7 @@ fn sidebar(session: &Session, current: &str) -> Markup {
                 dt { "Cluster" } dd { (config.cluster) }
                 dt { "Node" } dd { (config.node) }
                 @if let Some(user) = session.caller.user() { dt { "User" } dd { (user) } }
+                dt { "Times" } dd.zone { "UTC" }
                 dt { "Version" } dd { (env!("CARGO_PKG_VERSION")) }
             }
             div.controls {

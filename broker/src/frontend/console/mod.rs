@@ -4,9 +4,12 @@
 //! the results. All text passes through maud, which escapes it.
 
 mod chart;
+mod forms;
 mod gate;
 mod history;
+mod json;
 mod layout;
+mod listing;
 mod params;
 mod session;
 mod views;

@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mq_auth::{AuditedChange, Caller};
+use mq_protocol::acl::Pattern;
 use mq_protocol::{cluster as c, v2};
 
 use super::history::History;
@@ -14,6 +15,8 @@ use crate::service::cluster_progress::Progress;
 use crate::service::{AdminService, Gathered, GroupRequest};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// For a call that takes several rounds of requests.
+const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The request of an RPC.
 pub(super) trait Rpc: prost::Message + Clone + 'static {
@@ -32,6 +35,15 @@ rpcs! {
     GetStatusRequest = "BrokerAdmin/GetStatus";
     GetNameStatusRequest = "Registry/GetNameStatus";
     PutTopicRequest = "BrokerAdmin/PutTopic";
+    DeleteTopicRequest = "BrokerAdmin/DeleteTopic";
+    ListSubscriptionGroupsRequest = "BrokerAdmin/ListSubscriptionGroups";
+    PutSubscriptionGroupRequest = "BrokerAdmin/PutSubscriptionGroup";
+    DeleteSubscriptionGroupRequest = "BrokerAdmin/DeleteSubscriptionGroup";
+    ResetOffsetRequest = "BrokerAdmin/ResetOffset";
+    GetConfigRequest = "BrokerAdmin/GetConfig";
+    UpdateSettingsRequest = "SettingsAdmin/UpdateSettings";
+    ListUsersRequest = "AclAdmin/ListUsers";
+    ChangeAclRequest = "AclAdmin/ChangeAcl";
     ListClientsRequest = "BrokerAdmin/ListClients";
     ListAllClientsRequest = "ClientAdmin/ListAllClients";
     GetConsumerProgressRequest = "MessageAdmin/GetConsumerProgress";
@@ -66,6 +78,10 @@ impl Session {
         RequestContext { principal, ..RequestContext::new(client, Some(CALL_TIMEOUT)) }
     }
 
+    pub(super) fn long_context(&self) -> RequestContext {
+        RequestContext { deadline: Instant::now() + LONG_CALL_TIMEOUT, ..self.context() }
+    }
+
     pub(super) fn now_ms(&self) -> u64 {
         self.admin.broker.clock.wall_ms()
     }
@@ -73,6 +89,34 @@ impl Session {
     /// Returns whether to offer what needs `request`.
     pub(super) fn permits<R: Rpc>(&self, request: &R) -> bool {
         self.admin.broker.guard.permits_rpc(&self.caller, R::PATH, request)
+    }
+
+    /// Returns whether there is any name for which the user may send the request that `named` makes.
+    pub(super) async fn permits_some<R: Rpc>(&self, named: fn(String) -> R) -> bool {
+        // No rule has a `*` within its name, so it stands for the names that no narrower rule covers.
+        if self.permits(&named("*".to_owned())) {
+            return true;
+        }
+        let Some(user) = self.caller.user() else { return false };
+        let users = self.admin.list_users(&self.context(), user).await.unwrap_or_default();
+        users.iter().flat_map(|user| &user.rules).any(|rule| match rule.resource.parse() {
+            Ok(Pattern::Prefix(_, prefix)) => self.permits(&named(prefix + "*")),
+            Ok(Pattern::Literal(_, name)) => self.permits(&named(name)),
+            _ => false,
+        })
+    }
+
+    /// Returns whether the user is a Super user. The console demands that in permissive mode too.
+    pub(super) fn manages_users(&self) -> bool {
+        self.admin.broker.guard.is_trusted(&self.caller)
+    }
+
+    /// Fails, and records the denial, unless the user may send `request`.
+    pub(super) fn require<R: Rpc>(&self, request: &R) -> Result<()> {
+        if !self.permits(request) {
+            self.admin.broker.guard.authorize_rpc(&self.caller, R::PATH, request)?;
+        }
+        Ok(())
     }
 
     /// Runs `call` if the user may send `request`, and audits it as that RPC would be.

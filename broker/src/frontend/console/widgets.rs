@@ -5,10 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use maud::{Markup, Render, html};
 use mq_protocol::names::resource_key;
 
-use super::params::{Params, group_url, topic_url, url};
-use crate::model::{Resource, Result};
+use super::params::{Params, group_url, topic_url};
+use crate::model::Resource;
 
-const ROWS_PER_PAGE: usize = 50;
 /// Stands for a missing value.
 pub(super) const NONE: &str = "\u{2013}";
 
@@ -17,6 +16,15 @@ pub(super) fn count(number: u64) -> String {
     match number / 1_000 {
         0 => number.to_string(),
         thousands => format!("{},{:03}", count(thousands), number % 1_000),
+    }
+}
+
+/// Formats a rate that is given in tenths.
+pub(super) fn per_second(tenths: Option<u64>) -> String {
+    match tenths {
+        None => NONE.to_owned(),
+        Some(tenths @ 1..100) => format!("{}.{}", tenths / 10, tenths % 10),
+        Some(tenths) => count(tenths / 10),
     }
 }
 
@@ -31,14 +39,14 @@ pub(super) fn duration(ms: Option<u64>) -> String {
     }
 }
 
-/// Formats Unix milliseconds in UTC. 0 stands for no time.
+/// Formats Unix milliseconds in UTC, which the script converts to local time. 0 stands for no time.
 pub(super) fn time(ms: u64) -> Markup {
     const YEAR_10000: u64 = 253_402_300_800_000;
     if !(1..YEAR_10000).contains(&ms) {
         return html! { (NONE) };
     }
     let text = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
-    html! { time datetime=(text) title=(text) { (text[..19].replace('T', " ")) } }
+    html! { time datetime=(text) title=(text) { (text[..19].replace('T', " ")) " UTC" } }
 }
 
 pub(super) fn or_none(text: &str) -> &str {
@@ -97,29 +105,6 @@ pub(super) fn table(headings: &[&str], rows: Markup) -> Markup {
     grouped_table(headings, html! { tbody { (rows) } })
 }
 
-/// Returns the rows of the page that the request asks for, and links to its neighbours. `keep` are the fields that
-/// select the rows.
-pub(super) fn paginate<'a, T>(params: &Params, keep: &[&str], rows: &'a [T]) -> Result<(&'a [T], Markup)> {
-    let pages = rows.len().div_ceil(ROWS_PER_PAGE).max(1);
-    let page = params.number("page")?.unwrap_or(1_usize).clamp(1, pages);
-    let (first, end) = ((page - 1) * ROWS_PER_PAGE, rows.len().min(page * ROWS_PER_PAGE));
-    let link = |page: usize| {
-        let page = page.to_string();
-        let fields = keep.iter().map(|name| (*name, params.text(name))).chain([("page", page.as_str())]);
-        url("", &Vec::from_iter(fields))
-    };
-    let links = html! {
-        @if pages > 1 {
-            nav.pager aria-label="Pages" {
-                span { (first + 1) " to " (end) " of " (count(rows.len() as u64)) }
-                @if page > 1 { a.button href=(link(page - 1)) { "Previous" } }
-                @if page < pages { a.button href=(link(page + 1)) { "Next" } }
-            }
-        }
-    };
-    Ok((&rows[first..end], links))
-}
-
 /// Returns whether the request's filter, if any, is a part of `name`.
 pub(super) fn passes_filter(params: &Params, name: &str) -> bool {
     name.to_lowercase().contains(&params.text("filter").to_lowercase())
@@ -130,6 +115,7 @@ pub(super) fn filter_form(params: &Params, what: &str) -> Markup {
         form.filter role="search" {
             input type="search" name="filter" value=(params.text("filter")) placeholder={ "Filter " (what) }
                 aria-label={ "Filter " (what) } aria-keyshortcuts="/";
+            @if params.is_set("sort") { input type="hidden" name="sort" value=(params.text("sort")); }
         }
     }
 }
@@ -168,7 +154,7 @@ mod tests {
     fn formats_numbers_and_times() {
         assert_eq!([0, 999, 1_000, 12_034_005].map(count), ["0", "999", "1,000", "12,034,005"]);
         assert_eq!([Some(999), Some(61_000), None].map(duration), ["< 1 s", "1 min 1 s", NONE]);
-        assert!(time(1_700_000_000_123).into_string().ends_with(">2023-11-14 22:13:20</time>"));
+        assert!(time(1_700_000_000_123).into_string().ends_with(">2023-11-14 22:13:20 UTC</time>"));
         assert_eq!(time(u64::MAX).into_string(), NONE);
     }
 }

@@ -1,5 +1,7 @@
 //! Lists connected clients.
 
+use std::collections::{BTreeSet, HashMap};
+
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{
     ClientSubscription, ConnectedClient, ListAllClientsRequest, ListAllClientsResponse, ListClientsRequest,
@@ -25,24 +27,25 @@ impl AdminService {
         traced(cx, "list_clients", async {
             let mut response = list(&self.broker.clients, &self.broker.config.node, request)?;
             if matches!(request.of, Some(Of::Topic(_))) {
-                self.add_producer_groups(&mut response.clients);
+                let groups = self.producer_groups();
+                for client in &mut response.clients {
+                    client
+                        .producer_groups
+                        .extend(groups.get(&client.client_id).into_iter().flatten().cloned());
+                }
             }
             Ok(response)
         })
         .await
     }
 
-    /// `clients` are ordered by id.
-    fn add_producer_groups(&self, clients: &mut [ConnectedClient]) {
+    /// Returns the producer groups of this node's remoting clients, by client id.
+    fn producer_groups(&self) -> HashMap<String, BTreeSet<String>> {
+        let mut groups = HashMap::<_, BTreeSet<_>>::new();
         for session in self.broker.sessions.local().iter().map(|session| session.info()) {
-            if let Ok(position) = clients.binary_search_by(|client| client.client_id.cmp(&session.client_id))
-            {
-                let groups = &mut clients[position].producer_groups;
-                groups.extend(session.producer_groups);
-                groups.sort_unstable();
-                groups.dedup();
-            }
+            groups.entry(session.client_id).or_default().extend(session.producer_groups);
         }
+        groups
     }
 
     /// Lists the producers and consumers that are known to this node.
@@ -51,11 +54,15 @@ impl AdminService {
         self.broker.clients.visit(|id, client| {
             all.extend(client.connected().then(|| (id.to_owned(), client.clone())));
         });
-        let filter = request.filter.to_lowercase();
+        let (filter, groups) = (request.filter.to_lowercase(), self.producer_groups());
+        let groups_of = |id: &str, client: &Client| {
+            groups.get(id).filter(|_| !client.is_consumer()).into_iter().flatten()
+        };
         all.retain(|(id, client)| {
             let mut names =
                 [id, &client.group].into_iter().chain(client.topics.iter().map(|used| &used.topic));
-            names.any(|name| name.to_lowercase().contains(&filter))
+            let matches = |name: &String| name.to_lowercase().contains(&filter);
+            names.any(matches) || groups_of(id, client).any(matches)
         });
         all.sort_unstable_by(|(a, one), (b, other)| (a, &one.group).cmp(&(b, &other.group)));
         let more = all.len() > MAX_PAGE_SIZE;
@@ -63,7 +70,10 @@ impl AdminService {
             consumer_group: client.group.clone(),
             protocol: client.protocol.to_owned(),
             topics: client.topics.iter().map(|used| used.topic.clone()).collect(),
-            client: Some(client_info(id, client, &self.broker.config.node)),
+            client: Some(ConnectedClient {
+                producer_groups: groups_of(&id, &client).cloned().collect(),
+                ..client_info(id, client, &self.broker.config.node)
+            }),
         });
         ListAllClientsResponse { result: Some(ok(false)), clients: clients.collect(), more }
     }

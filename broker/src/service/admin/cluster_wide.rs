@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use mq_protocol::cluster::{
     AdminResult, ListSubscriptionGroupsRequest, ListTopicsRequest, ListTopicsResponse, PlaceTopicRequest,
-    PutTopicRequest,
+    PutSubscriptionGroupRequest, PutTopicRequest,
 };
 use mq_protocol::names;
-use mq_protocol::plan::{self, Contents, Inventory, Request, Scope, TopicSpec, plan_topic};
+use mq_protocol::plan::{
+    self, Contents, Inventory, Name, Request, Scope, Step, TopicSpec, plan_consumer_group, plan_topic,
+};
 
-use super::AdminService;
 use super::topics::settings_command;
+use super::{AdminService, GroupRequest as _};
 use crate::cluster::forward::Operation;
 use crate::model::{
     BrokerError, ClientInfo, Error, ErrorCode, Outcome, RequestContext, Resource, Result, resource,
@@ -32,6 +34,47 @@ pub(super) fn survey_timeout(deadline: Instant) -> Duration {
 /// Returns the context of this node's own request in such a round.
 fn survey_context(deadline: Instant) -> RequestContext {
     RequestContext::new(ClientInfo::default(), Some(survey_timeout(deadline)))
+}
+
+/// The topics that an inventory has.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Reading {
+    /// One, with the offsets of its queues.
+    One,
+    /// All without offsets. That is enough to place a new topic, but makes an existing one look empty.
+    Settings,
+    All,
+}
+
+pub(super) fn require_listed(cluster: &Inventory) -> Result<()> {
+    match cluster.is_partial {
+        true => Err(retry_later("nothing was changed, because the name servers do not respond".into())),
+        false => Ok(()),
+    }
+}
+
+/// Fails if a change needs any of these unreachable broker groups.
+pub(super) fn require_results<'a>(missing: impl IntoIterator<Item = &'a String>) -> Result<()> {
+    match Vec::from_iter(missing.into_iter().map(String::as_str)).join(", ").as_str() {
+        "" => Ok(()),
+        missing => {
+            Err(retry_later(format!("nothing was changed, because there is no result from {missing}")))
+        }
+    }
+}
+
+/// Describes the failure of a plan that has taken effect up to the steps in `rest`. `noun` is the command of `mqadmin`.
+fn interrupted(noun: &str, rest: &[Step], error: &Error) -> Error {
+    let groups = Vec::from_iter(rest.iter().map(|step| &*step.broker_group)).join(",");
+    let text = match rest.iter().any(|step| step.creates) {
+        true => format!(
+            "failed to create the {noun} in {groups}: {error}; finish with `mqadmin {noun} create --broker-group {groups}`"
+        ),
+        false => {
+            format!("failed to change the {noun} in {groups}: {error}; repeat the request to complete it")
+        }
+    };
+    Error::new(error.code, text)
 }
 
 impl AdminService {
@@ -84,8 +127,12 @@ impl AdminService {
         join_all(addresses.into_iter().map(ask)).await
     }
 
-    /// Creates a new topic in the broker groups that the planner chooses.
-    pub(crate) async fn create_topic(&self, cx: &RequestContext, topic: &PutTopicRequest) -> Result<()> {
+    /// Creates or updates a topic in the broker groups that the planner chooses, and returns the planner's warnings.
+    pub(crate) async fn change_topic(
+        &self,
+        cx: &RequestContext,
+        topic: &PutTopicRequest,
+    ) -> Result<Vec<String>> {
         validate::writable_topic(&resource(&topic.namespace, &topic.name))?;
         settings_command(topic)?;
         let send = |group: String, request: PlaceTopicRequest| async move {
@@ -101,6 +148,51 @@ impl AdminService {
         self.apply_topic(&topic.clone().into(), &Scope::Default, send, cx.respond_by()).await
     }
 
+    /// Like [`Self::change_topic`], for a consumer group.
+    pub(crate) async fn change_consumer_group(
+        &self,
+        cx: &RequestContext,
+        settings: &PutSubscriptionGroupRequest,
+    ) -> Result<Vec<String>> {
+        let cluster =
+            self.consumer_group_inventory(cx, &(settings.namespace.clone(), settings.name.clone())).await?;
+        let plan = plan_consumer_group(&cluster, &settings.clone().into(), &Scope::Default)?;
+        for (done, step) in plan.steps.iter().enumerate() {
+            let Request::ConsumerGroup(request) = &step.request else { continue };
+            if let Err(error) = request.clone().execute(self, cx, &step.broker_group).await {
+                return Err(if done == 0 {
+                    error
+                } else {
+                    interrupted("group", &plan.steps[done..], &error)
+                });
+            }
+        }
+        Ok(plan.warnings)
+    }
+
+    /// Reads a consumer group from the leaders. Fails unless all respond, because routes do not tell which have it.
+    pub(super) async fn consumer_group_inventory(
+        &self,
+        cx: &RequestContext,
+        name: &Name,
+    ) -> Result<Inventory> {
+        validate::group(&resource(&name.0, &name.1))?;
+        let mut cluster = self.survey(None, false, cx.respond_by()).await;
+        require_listed(&cluster)?;
+        require_results(cluster.unreachable.keys())?;
+        let list = ListSubscriptionGroupsRequest {
+            namespace: name.0.clone(),
+            name: name.1.clone(),
+            ..Default::default()
+        };
+        for (group, contents) in &mut cluster.groups {
+            for copy in list.clone().execute(self, cx, group).await?.groups {
+                contents.consumer_groups.insert((copy.namespace.clone(), copy.name.clone()), copy);
+            }
+        }
+        Ok(cluster)
+    }
+
     /// Plans a change of a topic and passes each request to `send`. Plans again if another caller places it first.
     pub(super) async fn apply_topic<F: Future<Output = Result<AdminResult>>>(
         &self,
@@ -108,23 +200,21 @@ impl AdminService {
         scope: &Scope,
         send: impl Fn(String, PlaceTopicRequest) -> F,
         deadline: Instant,
-    ) -> Result<()> {
+    ) -> Result<Vec<String>> {
+        let reading = match (scope.names(), spec.topic.create_only) {
+            ([], true) => Reading::Settings,
+            ([], false) => Reading::All,
+            _ => Reading::One,
+        };
         let (topic, mut attempts) = (resource(&spec.topic.namespace, &spec.topic.name), 0);
         'planning: loop {
             attempts += 1;
-            let cluster = self.inventory(&topic, scope.names().is_empty(), deadline).await;
-            if cluster.is_partial && scope.names().is_empty() {
-                return Err(retry_later(
-                    "nothing was changed, because the name servers do not respond".into(),
-                ));
+            let cluster = self.inventory(&topic, reading, deadline).await;
+            if scope.names().is_empty() {
+                require_listed(&cluster)?;
             }
             let plan = plan_topic(&cluster, spec, scope)?;
-            if !plan.missing.is_empty() {
-                let missing = plan.missing.join(", ");
-                return Err(retry_later(format!(
-                    "nothing was changed, because there is no result from {missing}"
-                )));
-            }
+            require_results(&plan.missing)?;
             for (done, step) in plan.steps.iter().enumerate() {
                 let Request::Topic(request) = &step.request else { continue };
                 match send(step.broker_group.clone(), request.clone()).await {
@@ -137,48 +227,51 @@ impl AdminService {
                         continue 'planning;
                     }
                     Err(error) if done == 0 || spec.is_one_of_many => return Err(error),
-                    Err(error) => {
-                        let rest: Vec<_> =
-                            plan.steps[done..].iter().map(|step| &*step.broker_group).collect();
-                        let (groups, code) = (rest.join(","), error.code);
-                        let text =
-                            format!("{error}; finish with `mqadmin topic create --broker-group {groups}`");
-                        return Err(Error::new(
-                            code,
-                            format!("failed to create the topic in {groups}: {text}"),
-                        ));
-                    }
+                    Err(error) => return Err(interrupted("topic", &plan.steps[done..], &error)),
                 }
             }
-            return Ok(());
+            return Ok(plan.warnings);
         }
     }
 
-    /// Reads a topic, and with `whole` all others, from the leaders. The routes may miss a recent change.
-    async fn inventory(&self, topic: &Resource, whole: bool, deadline: Instant) -> Inventory {
-        let cluster = &self.broker.cluster;
-        let (groups, is_listed) = cluster.broker_group_names(survey_timeout(deadline)).await;
-        let read = |group| self.contents(group, Some(topic).filter(|_| !whole), deadline);
-        let results = join_all(groups.iter().map(String::as_str).map(read)).await;
-        let has_routes = results.iter().any(Result::is_err)
+    /// Reads what a change of a topic needs from the leaders. The routes may miss a recent change.
+    pub(super) async fn inventory(&self, topic: &Resource, reading: Reading, deadline: Instant) -> Inventory {
+        let (cluster, only) = (&self.broker.cluster, (reading == Reading::One).then_some(topic));
+        let mut inventory = self.survey(only, reading != Reading::Settings, deadline).await;
+        let has_routes = !inventory.unreachable.is_empty()
             && cluster.sync_copies(topic, Instant::now() + survey_timeout(deadline)).await;
+        for (group, known) in &mut inventory.unreachable {
+            let has_topic = cluster.copies(topic).iter().any(|copy| copy.broker_group == *group);
+            known.extend(
+                (has_topic || has_routes).then(|| ((topic.namespace.clone(), topic.name.clone()), has_topic)),
+            );
+        }
+        inventory
+    }
+
+    /// Lists one topic, or all, in every broker group.
+    async fn survey(&self, only: Option<&Resource>, with_queues: bool, deadline: Instant) -> Inventory {
+        let (groups, is_listed) = self.broker.cluster.broker_group_names(survey_timeout(deadline)).await;
+        let read = |group| self.contents(group, only, with_queues, deadline);
+        let results = join_all(groups.iter().map(String::as_str).map(read)).await;
         let (mut found, mut unreachable) = (Vec::new(), BTreeMap::new());
         for (group, result) in groups.into_iter().zip(results) {
-            if let Ok(contents) = result {
-                found.push((group, contents));
-                continue;
+            match result {
+                Ok(contents) => found.push((group, contents)),
+                Err(_) => drop(unreachable.insert(group, BTreeMap::new())),
             }
-            let has_topic = cluster.copies(topic).iter().any(|copy| copy.broker_group == group);
-            let known =
-                (has_topic || has_routes).then(|| ((topic.namespace.clone(), topic.name.clone()), has_topic));
-            unreachable.insert(group, BTreeMap::from_iter(known));
         }
         Inventory { unreachable, is_partial: !is_listed, ..Inventory::new(found) }
     }
 
-    async fn contents(&self, group: &str, only: Option<&Resource>, deadline: Instant) -> Result<Contents> {
-        // Only a new topic is planned among all others, and their messages do not matter for that.
-        let listing = self.list_topics_in(group, only, only.is_some(), deadline).await?;
+    async fn contents(
+        &self,
+        group: &str,
+        only: Option<&Resource>,
+        with_queues: bool,
+        deadline: Instant,
+    ) -> Result<Contents> {
+        let listing = self.list_topics_in(group, only, with_queues, deadline).await?;
         let mut markers = Vec::new();
         if listing.topics.is_empty() && only.is_none() {
             let (cx, name) = (survey_context(deadline), names::retired_marker(group));

@@ -59,7 +59,7 @@ impl AdminService {
             return send(group.name.clone(), request).await.map(drop);
         }
         spec.topic.allow_several_broker_groups = true;
-        self.apply_topic(&spec, &Scope::Named(vec![group.name.clone()]), send, deadline).await
+        self.apply_topic(&spec, &Scope::Named(vec![group.name.clone()]), send, deadline).await.map(drop)
     }
 }
 

@@ -39,6 +39,11 @@ macro_rules! requests {
 
 requests! {
     list_topics(ListTopicsRequest) -> ListTopicsResponse;
+    delete_topic(DeleteTopicRequest) -> AdminResult;
+    list_subscription_groups(ListSubscriptionGroupsRequest) -> ListSubscriptionGroupsResponse;
+    put_subscription_group(PutSubscriptionGroupRequest) -> AdminResult;
+    delete_subscription_group(DeleteSubscriptionGroupRequest) -> AdminResult;
+    reset_offset(ResetOffsetRequest) -> ResetOffsetResponse;
     queue_offsets(QueueOffsetsRequest) -> QueueOffsetsResponse;
     read_queue(ReadQueueRequest) -> ReadQueueResponse;
     find_messages(FindMessagesRequest) -> FindMessagesResponse;

@@ -5,11 +5,13 @@
 
 mod acl;
 mod backlog;
+pub(crate) mod browse;
 mod catalog;
 mod clients;
 pub(crate) mod cluster_progress;
 mod cluster_wide;
 mod copies;
+mod deletion;
 mod first_placement;
 mod gather;
 mod groups;
@@ -19,6 +21,7 @@ mod messages;
 mod progress;
 mod queues;
 mod raft_groups;
+pub(crate) mod reset_preview;
 mod settings;
 mod storage;
 mod topic_locks;

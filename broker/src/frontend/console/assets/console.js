@@ -1,10 +1,30 @@
-// Keeps a page up to date by fetching it again, and adds the theme switch and a keyboard shortcut.
+// Keeps a page up to date by fetching it again, shows times in the local zone, and adds the theme switch and a keyboard shortcut.
 // Every page works without this file.
 'use strict';
 
 const INTERVAL_MS = 1000;
 const TIMEOUT_MS = 10000;
 const THEMES = ['auto', 'light', 'dark'];
+
+/**
+ * Formats an instant as a local date and time, without the zone.
+ * @param {Date} date
+ */
+function localTime(date) {
+  return new Date(date.getTime() - date.getTimezoneOffset() * 60000).toISOString().slice(0, 19);
+}
+
+/**
+ * Converts the times in a page from UTC, in which the broker writes and reads them.
+ * @param {Element} root
+ */
+function localize(root) {
+  for (const time of root.querySelectorAll('time')) time.textContent = localTime(new Date(time.dateTime)).replace('T', ' ');
+  for (const zone of root.querySelectorAll('.zone')) zone.textContent = Intl.DateTimeFormat().resolvedOptions().timeZone;
+  for (const input of root.querySelectorAll('[type="datetime-local"][value]')) {
+    input.setAttribute('value', localTime(new Date(`${input.getAttribute('value')}Z`)));
+  }
+}
 
 /** Makes `node` equal to `next` with few changes, so that focus, selection and typed text survive. */
 function morph(node, next) {
@@ -46,6 +66,7 @@ async function refresh(main) {
     const reason = next?.querySelector('#problem')?.textContent ?? text.trim();
     showStale(main.querySelector('#problem') ? '' : reason);
   } else if (next) {
+    localize(next);
     morph(main, next);
     showStale('');
   } else {
@@ -95,9 +116,16 @@ function offerThemes(button) {
 document.documentElement.dataset.theme = storedTheme() ?? THEMES[0];
 
 document.addEventListener('DOMContentLoaded', () => {
+  localize(document.body);
   offerThemes(document.getElementById('theme'));
   keepLive(document.querySelector('main'), document.getElementById('pause'));
 });
+
+document.addEventListener('formdata', ({ target, formData }) => {
+  for (const { name, value } of target.querySelectorAll('[type="datetime-local"]')) {
+    if (value) formData.set(name, new Date(value).toISOString());
+  }
+}, true);
 
 document.addEventListener('keydown', (event) => {
   const search = document.querySelector('[aria-keyshortcuts="/"]');

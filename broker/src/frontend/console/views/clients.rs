@@ -7,14 +7,14 @@ use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{ConnectedClient, ListAllClientsRequest, ListClientsRequest, ListedClient};
 
 use crate::frontend::console::layout::Page;
+use crate::frontend::console::listing::{Key, listing};
 use crate::frontend::console::session::Session;
-use crate::frontend::console::widgets::{
-    card, duration, empty, filter_form, or_none, paginate, table, warnings,
-};
+use crate::frontend::console::widgets::{card, duration, empty, filter_form, or_none, table, warnings};
 use crate::model::{ClientType, Result};
 
 /// Maximum number of clients on the page of a topic or consumer group.
 const SECTION_ROWS_MAX: usize = 50;
+const HEADINGS: [&str; 7] = ["Client", "Type", "Group", "Topics", "Library", "Brokers", "#Last seen"];
 
 /// A client, merged from the reports of all brokers.
 struct Row {
@@ -34,6 +34,7 @@ fn merge(reports: impl Iterator<Item = ListedClient>) -> Vec<Row> {
             if !other.client.address.is_empty() {
                 std::mem::swap(&mut row, &mut other);
             }
+            row.client.producer_groups.append(&mut other.client.producer_groups);
             row.nodes.append(&mut other.nodes);
             row.client.heard_ms_ago = row.client.heard_ms_ago.min(other.client.heard_ms_ago);
         }
@@ -60,15 +61,12 @@ pub(super) async fn list(session: &Session) -> Result<Page> {
         gaps.push("There are more clients than a broker lists; use the filter.".to_owned());
     }
     let rows = merge(responses.into_iter().flat_map(|response| response.clients));
-    let (shown, pager) = paginate(params, &["filter"], &rows)?;
     let content = match (rows.is_empty(), params.text("filter")) {
         (true, "") => {
             empty("No clients are connected", "Producers and consumers appear with their first heartbeat.")
         }
-        (true, _) => {
-            empty("No client matches", "The filter looks at client ids, consumer groups and topics.")
-        }
-        (false, _) => html! { (client_table(shown, true)) (pager) },
+        (true, _) => empty("No client matches", "The filter looks at client ids, groups and topics."),
+        (false, _) => listing(params, &HEADINGS, rows, sort_keys, |row| client_row(row, true))?,
     };
     let body = html! { (warnings(&gaps)) (card("", content)) };
     Ok(Page::live("Clients", body).with_actions(filter_form(params, "clients")))
@@ -77,6 +75,8 @@ pub(super) async fn list(session: &Session) -> Result<Page> {
 /// Lists the producers of a topic or the consumers of a group. It is empty if the user may not see them.
 pub(super) async fn section(session: &Session, title: &str, namespace: &str, of: Of) -> Markup {
     let (admin, cx) = (&session.admin, session.context());
+    let with_group = matches!(of, Of::Topic(_));
+    let headings = Vec::from_iter(HEADINGS.into_iter().filter(|name| with_group || *name != "Group"));
     let (namespace, limit) = (namespace.to_owned(), SECTION_ROWS_MAX as u32);
     let request = ListClientsRequest { namespace, of: Some(of), limit, ..ListClientsRequest::default() };
     if !session.permits(&request) {
@@ -93,7 +93,7 @@ pub(super) async fn section(session: &Session, title: &str, namespace: &str, of:
         @if rows.is_empty() {
             (empty("None connected", "Clients appear with their first heartbeat."))
         } @else {
-            (client_table(&rows[..rows.len().min(SECTION_ROWS_MAX)], false))
+            (table(&headings, html! { @for row in rows.iter().take(SECTION_ROWS_MAX) { (client_row(row, with_group)) } }))
         }
         @if is_cut || rows.len() > SECTION_ROWS_MAX { p.pager { "The first " (SECTION_ROWS_MAX) " by client id" } }
     };
@@ -122,23 +122,29 @@ fn topics(Row { listed, client, .. }: &Row) -> String {
     topics.join(", ")
 }
 
-fn client_table(rows: &[Row], with_group: bool) -> Markup {
-    let headings = ["Client", "Type", "Consumer group", "Topics", "Library", "Brokers", "#Last seen"];
-    let headings =
-        Vec::from_iter(headings.into_iter().filter(|name| with_group || *name != "Consumer group"));
-    let rows = html! {
-        @for row in rows {
-            @let client = &row.client;
-            tr {
-                th.wrap scope="row" { div.id { (client.client_id) } small { (client.address) } }
-                td { (kind(client)) }
-                @if with_group { td.wrap { (or_none(&row.listed.consumer_group)) } }
-                td.wrap { (or_none(&topics(row))) }
-                td { div { (client.language) " " (client.version) } small { (row.listed.protocol) } }
-                td.wrap { (Vec::from_iter(row.nodes.iter().map(String::as_str)).join(", ")) }
-                td.number { (duration(Some(client.heard_ms_ago))) " ago" }
-            }
+/// Returns the consumer group, or the producer groups without the one that every Java client has for itself.
+fn groups(Row { listed, client, .. }: &Row) -> String {
+    let names = client.producer_groups.iter().chain([&listed.consumer_group]).map(String::as_str);
+    let names = BTreeSet::from_iter(names.filter(|name| !["", "CLIENT_INNER_PRODUCER"].contains(name)));
+    Vec::from_iter(names).join(", ")
+}
+
+fn sort_keys(row: &Row) -> [Key; 5] {
+    let (client, library) = (&row.client, format!("{} {}", row.client.language, row.client.version));
+    [client.client_id.as_str(), kind(client), &groups(row), &topics(row), &library].map(Key::text)
+}
+
+fn client_row(row: &Row, with_group: bool) -> Markup {
+    let client = &row.client;
+    html! {
+        tr {
+            th.wrap scope="row" { div.id { (client.client_id) } small { (client.address) } }
+            td { (kind(client)) }
+            @if with_group { td.wrap { (or_none(&groups(row))) } }
+            td.wrap { (or_none(&topics(row))) }
+            td { div { (client.language) " " (client.version) } small { (row.listed.protocol) } }
+            td.wrap { (Vec::from_iter(row.nodes.iter().map(String::as_str)).join(", ")) }
+            td.number { (duration(Some(client.heard_ms_ago))) " ago" }
         }
-    };
-    table(&headings, rows)
+    }
 }

@@ -8,16 +8,18 @@ use mq_protocol::cluster::GetConsumerProgressRequest;
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::names::resource_key;
 
-use super::clients;
+use super::{clients, consumer_forms, dead_letters, reset};
 use crate::frontend::console::chart::{self, SERIES_MAX, Series};
+use crate::frontend::console::history::{Sample, rate};
 use crate::frontend::console::layout::Page;
+use crate::frontend::console::listing::{Key, listing};
 use crate::frontend::console::params::{bad_request, group_url};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
-    card, count, duration, empty, filter_form, group_link, label, open_by_name, or_none, paginate,
-    passes_filter, table, tiles, topic_link, warnings,
+    card, count, duration, empty, filter_form, group_link, label, open_by_name, or_none, passes_filter,
+    per_second, table, tiles, topic_link, warnings,
 };
-use crate::model::{ErrorCode, Result, resource};
+use crate::model::{ErrorCode, Resource, Result, resource};
 use crate::service::cluster_progress::{Name, Progress, Queue, Totals};
 
 const TITLE: &str = "Consumer groups";
@@ -38,39 +40,70 @@ pub(super) fn lag_chart(session: &Session) -> Markup {
 }
 
 pub(super) async fn list(session: &Session) -> Result<Page> {
-    let params = &session.params;
+    let (params, create) = (&session.params, consumer_forms::create_button(session).await);
     let Progress { groups, gaps, .. } = match session.progress(&GetConsumerProgressRequest::default()).await {
         Err(error) if error.code == ErrorCode::Forbidden => {
             let form = open_by_name(params, "/consumer", ("group", "Consumer group"));
-            return Ok(Page::fixed(TITLE, form).with_error(&error));
+            return Ok(Page::fixed(TITLE, form).with_actions(create).with_error(&error));
         }
         result => result?,
     };
     let matching = groups.iter().filter(|(name, _)| passes_filter(params, &resource_key(&name.0, &name.1)));
-    let mut groups: Vec<_> = matching.map(|(name, queues)| (name, queues, Totals::of(queues))).collect();
+    let mut groups: Vec<_> = matching.map(|(name, queues)| Row::new(session, name, queues)).collect();
     // By the order of magnitude, so that rows do not swap places every second.
-    groups.sort_by_key(|(_, _, totals)| Reverse(totals.lag.checked_ilog10().filter(|digits| *digits >= 2)));
-    let (shown, pager) = paginate(params, &["filter"], &groups)?;
-    let rows = html! {
-        @for (name, queues, totals) in shown {
-            @let topics = BTreeSet::from_iter(queues.iter().map(|queue| label(&queue.topic)));
+    groups.sort_by_key(|row| Reverse(row.totals.lag.checked_ilog10().filter(|digits| *digits >= 2)));
+    let row = |Row { name, topics, totals, rate }: &Row| {
+        html! {
             tr {
                 th scope="row" { (group_link(&resource(&name.0, &name.1))) }
-                td.wrap { (or_none(&Vec::from_iter(topics).join(", "))) }
+                td.wrap { (or_none(topics)) }
                 (totals_cells(totals))
+                td.number { (per_second(*rate)) }
                 td.trend { (chart::sparkline(&session.history.of(name))) }
             }
         }
     };
-    let headings = ["Consumer group", "Topics", "#Lag", "#In flight", "#Oldest", "Lag, last 2 min"];
+    let headings =
+        ["Consumer group", "Topics", "#Lag", "#In flight", "#Oldest", "#Consumed/s", "Lag, last 2 min"];
     let content = match (groups.is_empty(), params.text("filter")) {
         (true, "") => {
             card("", empty("No consumer groups yet", "Start a consumer, or run mqadmin group create."))
         }
         (true, _) => card("", empty("No consumer group matches", "The filter looks for a part of the name.")),
-        (false, _) => html! { (lag_chart(session)) (card("", html! { (table(&headings, rows)) (pager) })) },
+        (false, _) => {
+            html! { (lag_chart(session)) (card("", listing(params, &headings, groups, Row::keys, row)?)) }
+        }
     };
-    Ok(Page::live(TITLE, html! { (warnings(&gaps)) (content) }).with_actions(filter_form(params, "groups")))
+    Ok(Page::live(TITLE, html! { (warnings(&gaps)) (content) })
+        .with_actions(html! { (filter_form(params, "groups")) (create) }))
+}
+
+struct Row {
+    name: Name,
+    topics: String,
+    totals: Totals,
+    rate: Option<u64>,
+}
+
+impl Row {
+    fn new(session: &Session, name: &Name, queues: &[Queue]) -> Self {
+        let topics =
+            Vec::from_iter(BTreeSet::from_iter(queues.iter().map(|queue| label(&queue.topic)))).join(", ");
+        let rate = rate(&session.history.of(name), Sample::consumed);
+        Self { name: name.clone(), topics, totals: Totals::of(queues), rate }
+    }
+
+    fn keys(&self) -> [Key; 6] {
+        let (name, Totals { lag, in_flight, age_ms, .. }) =
+            (resource_key(&self.name.0, &self.name.1), &self.totals);
+        let [lag, in_flight, age, rate] = [Some(*lag), Some(*in_flight), *age_ms, self.rate].map(Key::Number);
+        [Key::text(&name), Key::text(&self.topics), lag, in_flight, age, rate]
+    }
+}
+
+pub(super) fn progress_request(group: &Resource) -> GetConsumerProgressRequest {
+    let Resource { namespace, name: consumer_group } = group.clone();
+    GetConsumerProgressRequest { namespace, consumer_group, ..Default::default() }
 }
 
 fn totals_cells(totals: &Totals) -> Markup {
@@ -104,12 +137,7 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         return Err(bad_request("a consumer group is required"));
     }
     let name = (group.namespace.clone(), group.name.clone());
-    let request = GetConsumerProgressRequest {
-        namespace: group.namespace.clone(),
-        consumer_group: group.name.clone(),
-        with_clients: true,
-        ..GetConsumerProgressRequest::default()
-    };
+    let request = GetConsumerProgressRequest { with_clients: true, ..progress_request(&group) };
     let (progress, consumers) = tokio::join!(
         session.progress(&request),
         clients::section(session, "Consumers", &group.namespace, Of::SubscriptionGroup(group.name.clone())),
@@ -123,13 +151,21 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         ("Lag", count(totals.lag)),
         ("In flight", count(totals.in_flight)),
         ("Oldest unacknowledged", duration(totals.age_ms)),
+        ("Consumed per second", per_second(rate(&samples, Sample::consumed))),
         ("Queues", count(queues.len() as u64)),
     ];
     let lag = [Series::lag("Unacknowledged".to_owned(), &samples)];
     let rates = [
         Series::rate("Arriving", &samples, |sample| sample.arrived),
-        Series::rate("Consumed", &samples, |sample| sample.arrived.saturating_sub(sample.lag)),
+        Series::rate("Consumed", &samples, Sample::consumed),
     ];
+    let actions = html! {
+        (consumer_forms::buttons(session, &group))
+        (reset::button(session, &group, &queues))
+        @if session.permits(&dead_letters::list_request(&group, 0, 1)) {
+            a.button href=(group_url("/dead-letters/group", &group, &[])) { "Dead letters" }
+        }
+    };
     let body = html! {
         (warnings(&notices))
         (tiles(&figures))
@@ -140,7 +176,6 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         (consumers)
         (card("Queues", queue_table(session, queues)?))
     };
-    let actions = html! { a.button href=(group_url("/dead-letters/group", &group, &[])) { "Dead letters" } };
     Ok(Page::live(label(&group), body).with_actions(actions))
 }
 
@@ -149,9 +184,23 @@ fn queue_table(session: &Session, mut queues: Vec<Queue>) -> Result<Markup> {
         return Ok(empty("Nothing consumed yet", "Queues appear with the first receive."));
     }
     queues.sort_by_cached_key(|queue| (label(&queue.topic), queue.broker_group.clone()));
-    let (shown, pager) = paginate(&session.params, &["namespace", "group"], &queues)?;
-    let rows = html! {
-        @for queue in shown {
+    let keys = |Queue { topic, broker_group, state, age_ms }: &Queue| {
+        let [queue, end, offset, lag, in_flight] =
+            [u64::from(state.queue), state.broker_offset, state.consumer_offset, state.lag, state.in_flight]
+                .map(Key::from);
+        [
+            Key::text(&label(topic)),
+            Key::text(broker_group),
+            queue,
+            end,
+            offset,
+            lag,
+            in_flight,
+            Key::Number(*age_ms),
+        ]
+    };
+    let row = |queue: &Queue| {
+        html! {
             tr {
                 td { (topic_link(&queue.topic)) }
                 td { (queue.broker_group) }
@@ -165,5 +214,5 @@ fn queue_table(session: &Session, mut queues: Vec<Queue>) -> Result<Markup> {
     };
     let offsets = ["Topic", "Broker group", "#Queue", "#Broker offset", "#Consumer offset"];
     let headings = [&offsets[..], &["#Lag", "#In flight", "#Oldest", "Clients"]].concat();
-    Ok(html! { (table(&headings, rows)) (pager) })
+    listing(&session.params, &headings, queues, keys, row)
 }

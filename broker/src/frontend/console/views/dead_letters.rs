@@ -14,11 +14,11 @@ use mq_protocol::names::{DEAD_LETTER_PREFIX, resource_key};
 
 use super::Outcome;
 use crate::frontend::console::layout::Page;
+use crate::frontend::console::listing::paginate;
 use crate::frontend::console::params::{bad_request, group_url, topic_url};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
-    card, count, empty, filter_form, label, open_by_name, or_none, paginate, passes_filter, table, time,
-    warnings,
+    card, count, empty, filter_form, label, open_by_name, or_none, passes_filter, table, time, warnings,
 };
 use crate::model::{Error, ErrorCode, Resource, Result, resource};
 
@@ -29,7 +29,7 @@ const LETTERS_MAX: u32 = 50;
 /// One request starts no further batch after this time.
 const REDRIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn list_request(group: &Resource, from: u64, max: u32) -> ListDeadLettersRequest {
+pub(super) fn list_request(group: &Resource, from: u64, max: u32) -> ListDeadLettersRequest {
     let (namespace, consumer_group) = (group.namespace.clone(), group.name.clone());
     ListDeadLettersRequest { namespace, consumer_group, from, max, ..Default::default() }
 }
@@ -58,14 +58,14 @@ pub(super) async fn overview(session: &Session) -> Result<Page> {
         }
     }
     let groups = Vec::from_iter(groups.into_values());
-    let (shown, pager) = paginate(params, &["filter"], &groups)?;
+    let (shown, pager) = paginate(params, &groups)?;
     let rows = join_all(Vec::from_iter(shown.iter().map(|request| overview_row(session, request)))).await;
     let rows = html! { @for row in rows { (row) } };
     let content = match groups.is_empty() {
         true => {
             empty("No dead letters", "A message becomes one when a consumer group has used up its attempts.")
         }
-        false => html! { (table(&["Consumer group", "#Pending", "#Oldest (UTC)"], rows)) (pager) },
+        false => html! { (table(&["Consumer group", "#Pending", "#Oldest"], rows)) (pager) },
     };
     let body = html! { (warnings(&gathered.gaps)) (card("", content)) };
     Ok(Page::live(TITLE, body).with_actions(filter_form(params, "groups")))
@@ -107,7 +107,7 @@ pub(super) async fn list(session: &Session) -> Result<Page> {
     let mut letters = Vec::from_iter(letters);
     letters.sort_by_key(|(_, letter)| letter.store_time);
     let rows = html! { @for (name, letter) in &letters { (row(&group, name, letter, may_redrive)) } };
-    let headings = ["Message", "Topic", "Keys", "#Attempts", "Failed (UTC)", "Broker group", "#Action"];
+    let headings = ["Message", "Topic", "Keys", "#Attempts", "Failed", "Broker group", "#Action"];
     let content = html! {
         @if letters.is_empty() {
             (empty("No pending dead letters", "Those that were redriven are not listed."))

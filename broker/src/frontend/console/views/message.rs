@@ -10,20 +10,24 @@ use mq_protocol::cluster::{ExplainMessageRequest, Explanation};
 use mq_protocol::message::properties::name;
 use mq_protocol::names::DEAD_LETTER_PREFIX;
 
-use super::search::{self, Located};
+use super::search;
 use super::topics::consumers_of;
+use crate::frontend::console::json;
 use crate::frontend::console::layout::Page;
-use crate::frontend::console::params::bad_request;
+use crate::frontend::console::params::{Params, bad_request};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
     badge, card, count, empty, group_link, or_none, table, text_field, time, topic_link, warnings,
 };
 use crate::model::{Error, ErrorCode, Resource, Result, resource};
+use crate::service::browse::Located;
 
 const TEXT_BYTES_MAX: usize = 64 << 10;
 const BINARY_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of consumer groups that are explained without being named.
 const GROUPS_MAX: usize = 10;
+/// The fields that name the message.
+const PLACE: [&str; 6] = ["namespace", "topic", "id", "broker_group", "queue", "offset"];
 
 pub(super) async fn show(session: &Session) -> Result<Page> {
     let (params, topic) = (&session.params, session.params.resource("topic"));
@@ -53,7 +57,7 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         }
         (card("Delivery", delivery))
         @if let Some(message) = message {
-            (card("Body", body(&message.record.body)))
+            (card("Body", body(params, &message.record.body)))
             (card("Properties", properties(message)))
         }
     };
@@ -80,7 +84,7 @@ fn details(topic: &Resource, message: &Located) -> Markup {
     html! {
         dl.facts {
             div { dt { "Topic" } dd { (topic_link(topic)) } }
-            div { dt { "Stored (UTC)" } dd { (time(record.store_time)) } }
+            div { dt { "Stored" } dd { (time(record.store_time)) } }
             div { dt { "Broker group" } dd { (message.broker_group) } }
             div { dt { "Queue and offset" } dd { (message.queue) " / " (count(record.offset)) } }
             div { dt { "Keys" } dd { (or_none(message.property(name::KEYS))) } }
@@ -91,8 +95,23 @@ fn details(topic: &Resource, message: &Located) -> Markup {
     }
 }
 
+/// Shows JSON with indentation, unless the request asks for the body as it was sent.
+fn body(params: &Params, bytes: &[u8]) -> Markup {
+    let text = std::str::from_utf8(bytes).ok().filter(|text| text.len() <= TEXT_BYTES_MAX);
+    let Some(indented) = text.and_then(json::indent) else { return raw_body(bytes) };
+    html! {
+        @if params.is_set("raw") {
+            (raw_body(bytes))
+            p.pager { a.button href=(params.link("/message", &PLACE, &[])) { "Format as JSON" } }
+        } @else {
+            pre #body tabindex="0" { (indented) }
+            p.pager { "JSON" a.button href=(params.link("/message", &PLACE, &[("raw", "1")])) { "Show as sent" } }
+        }
+    }
+}
+
 /// Shows the start of a body: as text if it is UTF-8 without control characters, otherwise in hexadecimal.
-fn body(bytes: &[u8]) -> Markup {
+fn raw_body(bytes: &[u8]) -> Markup {
     let is_printable = |text: &&str| !text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
     let (shown, text, format) = match std::str::from_utf8(bytes).ok().filter(is_printable) {
         Some(text) => {
@@ -166,7 +185,7 @@ async fn explanations(session: &Session, topic: &Resource, origin: Option<Origin
         }
         @if groups.len() > GROUPS_MAX { p.pager { "The first " (GROUPS_MAX) " of " (groups.len()) " consumer groups" } }
         form.inline action="/message" {
-            @for name in ["namespace", "topic", "id", "broker_group", "queue", "offset"] {
+            @for name in PLACE {
                 input type="hidden" name=(name) value=(params.text(name));
             }
             (text_field(params, "group", "Explain for consumer group", ""))

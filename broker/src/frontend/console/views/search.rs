@@ -1,75 +1,46 @@
-//! Finds messages by key, id or offset, or shows the newest ones of a topic.
+//! Finds messages by time, content, key, id or offset, or shows the newest ones of a topic.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use mq_protocol::cluster::find_messages_request::By;
-use mq_protocol::cluster::{
-    FindMessagesRequest, FoundMessage, ListTopicsRequest, QueueRecord, ReadQueueRequest, ReadTopicRequest,
-};
+use mq_protocol::cluster::{FindMessagesRequest, ListTopicsRequest, ReadQueueRequest};
 use mq_protocol::message::id::offset_of_message_id;
 use mq_protocol::message::properties::name;
 
+use crate::frontend::console::forms::time_field;
 use crate::frontend::console::layout::Page;
-use crate::frontend::console::params::{bad_request, topic_url};
+use crate::frontend::console::params::{bad_request, invalid, topic_url};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
     card, count, empty, field, or_none, table, text_field, time, warnings,
 };
 use crate::model::{Resource, Result};
 use crate::service::Gathered;
+use crate::service::browse::{Located, PAGE_SIZE, Query, Results};
 
-const RESULTS_MAX: u32 = 32;
+/// The fields of the form.
+const FIELDS: [&str; 9] =
+    ["namespace", "topic", "by", "broker_group", "queue", "q", "from", "before", "contains"];
 const SUGGESTIONS_MAX: usize = 500;
 const PREVIEW_BYTES: usize = 120;
-
-/// A message and its place.
-pub(super) struct Located {
-    pub broker_group: String,
-    pub queue: u32,
-    pub record: QueueRecord,
-}
-
-impl Located {
-    pub(super) fn property(&self, name: &str) -> &str {
-        self.record.properties.get(name).map_or("", String::as_str)
-    }
-}
-
-#[derive(Default)]
-pub(super) struct Results {
-    pub messages: Vec<Located>,
-    pub gaps: Vec<String>,
-    more: bool,
-}
-
-impl Results {
-    /// Joins the messages of `topic` that the broker groups found, newest first.
-    fn newest<T>(topic: &Resource, gathered: Gathered<T>, split: fn(T) -> (Vec<FoundMessage>, bool)) -> Self {
-        let mut results = Self { gaps: gathered.gaps, ..Self::default() };
-        for (broker_group, response) in gathered.found {
-            let (mut messages, more) = split(response);
-            messages.retain(|found| found.namespace == topic.namespace && found.topic == topic.name);
-            results.more |= more;
-            results.messages.extend(messages.into_iter().map(|found| Located {
-                broker_group: broker_group.clone(),
-                queue: found.queue,
-                record: found.record.unwrap_or_default(),
-            }));
-        }
-        results.messages.sort_by_key(|message| Reverse(message.record.store_time));
-        results.more |= results.messages.len() > RESULTS_MAX as usize;
-        results.messages.truncate(RESULTS_MAX as usize);
-        results
-    }
-}
 
 async fn find(session: &Session, topic: &Resource, by: By) -> Result<Results> {
     let (namespace, name) = (topic.namespace.clone(), topic.name.clone());
     let request =
-        FindMessagesRequest { namespace, topic: name, by: Some(by), max: RESULTS_MAX, ..Default::default() };
-    Ok(Results::newest(topic, session.gather("", &request).await?, |found| (found.messages, found.more)))
+        FindMessagesRequest { namespace, topic: name, by: Some(by), max: PAGE_SIZE, ..Default::default() };
+    let Gathered { found, gaps } = session.gather("", &request).await?;
+    let mut results = Results { gaps, ..Results::default() };
+    for (group, mut response) in found {
+        response.messages.retain(|found| found.namespace == topic.namespace && found.topic == topic.name);
+        results.messages.extend(response.messages.into_iter().map(|found| Located::new(&group, found)));
+        results
+            .gaps
+            .extend(response.more.then(|| format!("{group} has older messages with this id as well.")));
+    }
+    results.messages.sort_by_key(|message| Reverse(message.record.store_time));
+    Ok(results)
 }
 
 /// Finds messages by the id that their producer chose, or else by an offset id.
@@ -87,9 +58,13 @@ pub(super) async fn by_offset(session: &Session, topic: &Resource, from: u64, ma
     let (namespace, topic) = (topic.namespace.clone(), topic.name.clone());
     let request = ReadQueueRequest { namespace, topic, queue, from, max, ..Default::default() };
     let Gathered { found, gaps } = session.gather(session.params.text("broker_group"), &request).await?;
-    let mut results = Results { gaps, ..Results::default() };
-    for (group, response) in found {
-        results.more |= response.records.last().is_some_and(|last| last.offset + 1 < response.max_offset);
+    let ends = found
+        .iter()
+        .filter_map(|(_, read)| Some(read.records.last()?.offset + 1).filter(|end| *end < read.max_offset));
+    let next = ends.min();
+    let mut results = Results { gaps, next: next.map(|next| next.to_string()), ..Results::default() };
+    for (group, mut response) in found {
+        response.records.retain(|record| next.is_none_or(|next| record.offset < next));
         let located = |record| Located { broker_group: group.clone(), queue, record };
         results.messages.extend(response.records.into_iter().map(located));
     }
@@ -97,41 +72,56 @@ pub(super) async fn by_offset(session: &Session, topic: &Resource, from: u64, ma
 }
 
 async fn search(session: &Session, topic: &Resource) -> Result<Results> {
-    match (session.params.text("by"), session.params.text("q")) {
-        (_, "") => {
-            let (namespace, name) = (topic.namespace.clone(), topic.name.clone());
-            let request = ReadTopicRequest {
-                namespace,
-                topic: name,
-                backward: true,
-                max: RESULTS_MAX,
-                ..Default::default()
-            };
-            Ok(Results::newest(topic, session.gather("", &request).await?, |read| (read.messages, false)))
-        }
-        ("" | "key", key) => find(session, topic, By::Key(key.to_owned())).await,
-        ("id", id) => by_id(session, topic, id).await,
-        ("offset", offset) => {
-            let invalid =
-                |_| bad_request(format!("an offset must be a whole number of at least 0, got {offset:?}"));
-            by_offset(session, topic, offset.parse().map_err(invalid)?, RESULTS_MAX).await
-        }
-        (by, _) => Err(bad_request(format!("by must be key, id or offset, got {by:?}"))),
+    let params = &session.params;
+    let times = params.time("from")?.unwrap_or(0)..params.time("before")?.unwrap_or(u64::MAX).max(2);
+    if times.is_empty() {
+        let [from, before] = ["from", "before"].map(|name| params.text(name));
+        return Err(bad_request(format!("the time range from {from} to before {before} is empty")));
     }
+    let query = Query {
+        topic: topic.clone(),
+        key: String::new(),
+        contains: params.raw("contains").to_owned(),
+        times,
+    };
+    let mut results = match (params.text("by"), params.text("q")) {
+        ("" | "key", key) | ("id", key @ "") => {
+            let (query, cx) = (Query { key: key.to_owned(), ..query }, session.context());
+            return session
+                .authorized(&query.read_request(), session.admin.browse(&cx, &query, params.text("page")))
+                .await;
+        }
+        ("id", id) => by_id(session, topic, id).await?,
+        ("offset", text) => {
+            let first =
+                params.number("q").map_err(|_| invalid("an offset", "a whole number of at least 0", text))?;
+            by_offset(session, topic, params.number("page")?.or(first).unwrap_or(0), PAGE_SIZE).await?
+        }
+        (by, _) => return Err(invalid("by", "key, id or offset", by)),
+    };
+    results.messages.retain(|message| query.matches(message));
+    Ok(results)
+}
+
+/// Returns whether the request asks only for the newest messages.
+fn is_watching(session: &Session) -> bool {
+    let params = &session.params;
+    params.text("by") != "offset"
+        && ["q", "from", "before", "contains", "page"].iter().all(|name| params.raw(name).is_empty())
 }
 
 pub(super) async fn show(session: &Session) -> Page {
     const TITLE: &str = "Messages";
     let topic = session.params.resource("topic");
     if topic.name.is_empty() {
-        let hint = empty("Choose a topic", "Leave the value empty to watch its newest messages.");
+        let hint = empty("Choose a topic", "Leave the other fields empty to watch its newest messages.");
         return Page::fixed(TITLE, html! { (form(session).await) (card("", hint)) });
     }
     let (form, results) = tokio::join!(form(session), search(session, &topic));
     match results {
         Ok(results) => {
             let body = html! { (form) (warnings(&results.gaps)) (result_table(session, &topic, &results)) };
-            Page { is_live: session.params.text("q").is_empty(), ..Page::live(TITLE, body) }
+            Page { is_live: is_watching(session), ..Page::live(TITLE, body) }
         }
         Err(error) => Page::live(TITLE, form).with_error(&error),
     }
@@ -173,6 +163,10 @@ async fn form(session: &Session) -> Markup {
             div.narrow.by-offset { (field("Broker group", "", group)) }
             div.narrow.by-offset { (field("Queue", "", queue)) }
             (text_field(params, "q", "Value", ""))
+            div class="break" {}
+            (time_field(params, "from", "From"))
+            (time_field(params, "before", "Before"))
+            (text_field(params, "contains", "Contains", "in the body or a property"))
             button.primary { "Search" }
             datalist #topics { @for name in topics.iter().take(SUGGESTIONS_MAX) { option value=(name) {} } }
         }
@@ -181,29 +175,30 @@ async fn form(session: &Session) -> Markup {
 }
 
 fn result_table(session: &Session, topic: &Resource, results: &Results) -> Markup {
-    let (by, value) = (session.params.text("by"), session.params.text("q"));
-    if results.messages.is_empty() {
-        let hint = "A delayed or transactional message is found once it is in its queue. Retention deletes old ones.";
-        return html! {
-            section.card {
-                (empty(if value.is_empty() { "The topic is empty" } else { "No message found" }, hint))
-                @if by == "id" && !value.is_empty() {
-                    p.pager { a.button href=(topic_url("/message", topic, &[("id", value)])) { "Explain this id" } }
-                }
-            }
-        };
-    }
+    let (params, is_watching) = (&session.params, is_watching(session));
+    let hint =
+        "A delayed or transactional message is found once it is in its queue. Retention deletes old ones.";
     let rows = html! { @for message in &results.messages { (row(topic, message)) } };
     let content = html! {
-        (table(&["Message", "Stored (UTC)", "Keys", "Tag", "Broker group", "#Queue", "#Offset"], rows))
-        @if results.more && !value.is_empty() {
-            p.pager {
-                @if by == "offset" { "More messages follow; search from a higher offset." }
-                @else { "These are the newest matches; older ones exist." }
+        @if !results.messages.is_empty() {
+            (table(&["Message", "Stored", "Keys", "Tag", "Broker group", "#Queue", "#Offset"], rows))
+        } @else if results.next.is_some() {
+            (empty("No match so far", "The search continues on the next page."))
+        } @else {
+            (empty(if is_watching { "The topic is empty" } else { "No message found" }, hint))
+        }
+        nav.pager aria-label="Pages" {
+            @if results.messages.is_empty() && params.text("by") == "id" && params.is_set("q") {
+                a.button href=(topic_url("/message", topic, &[("id", params.text("q"))])) { "Explain this id" }
+            }
+            @if let Some(reached @ 1..) = results.stopped_at { span { "Searched back to " (time(reached)) } }
+            @if params.is_set("page") { a.button href=(params.link("/messages", &FIELDS, &[])) { "First" } }
+            @if let Some(next) = &results.next {
+                a.button rel="next" href=(params.link("/messages", &FIELDS, &[("page", next)])) { "Next" }
             }
         }
     };
-    card(if value.is_empty() { "Newest messages" } else { "Results" }, content)
+    card(if is_watching { "Newest messages" } else { "Results" }, content)
 }
 
 fn row(topic: &Resource, message: &Located) -> Markup {

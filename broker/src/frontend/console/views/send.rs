@@ -36,8 +36,9 @@ async fn type_of(session: &Session, topic: &Resource) -> Option<u32> {
     Some(session.gather("", &request).await.ok()?.found.pop()?.1.topic?.message_type)
 }
 
-pub(super) async fn form(session: &Session) -> Page {
+pub(super) async fn form(session: &Session) -> Result<Page> {
     let (params, topic) = (&session.params, session.params.resource("topic"));
+    session.require(&request(&topic, v2::Message::default()))?;
     let kind = type_of(session, &topic).await;
     let special = [
         (MessageType::Fifo, "message_group", "Message group"),
@@ -77,10 +78,10 @@ pub(super) async fn form(session: &Session) -> Page {
             }
         }
     };
-    Page::fixed(
+    Ok(Page::fixed(
         format!("Send to {}", label(&topic)),
         html! { (confirmation(session, &topic)) (card("", form)) },
-    )
+    ))
 }
 
 fn confirmation(session: &Session, topic: &Resource) -> Markup {
@@ -94,12 +95,10 @@ fn confirmation(session: &Session, topic: &Resource) -> Markup {
     }
 }
 
-pub(super) async fn submit(session: &Session) -> Outcome {
+pub(super) async fn submit(session: &Session) -> Result<Outcome> {
     let topic = session.params.resource("topic");
-    match send(session, &topic).await {
-        Ok(id) => Outcome::Done(topic_url("/topic/send", &topic, &[("sent", &id)])),
-        Err(error) => Outcome::Show(form(session).await.with_error(&error)),
-    }
+    let id = send(session, &topic).await?;
+    Ok(Outcome::Done(topic_url("/topic/send", &topic, &[("sent", &id)])))
 }
 
 /// Sends the message in the form and returns its id.

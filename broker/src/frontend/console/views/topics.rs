@@ -5,27 +5,27 @@ use std::collections::BTreeMap;
 use maud::{Markup, html};
 use mq_protocol::cluster::list_clients_request::Of;
 use mq_protocol::cluster::{
-    GetConsumerProgressRequest, ListTopicsRequest, QueueOffsetsRequest, QueueOffsetsResponse, TopicInfo,
+    GetConsumerProgressRequest, ListTopicsRequest, QueueInfo, QueueOffsetsRequest, QueueOffsetsResponse,
+    ReadTopicRequest, TopicInfo,
 };
 use mq_protocol::names::resource_key;
 use mq_protocol::topic_type;
 
-use super::{clients, consumers, send};
+use super::{clients, consumers, send, topic_forms};
+use crate::frontend::console::chart::{self, Series};
+use crate::frontend::console::history::rate;
 use crate::frontend::console::layout::Page;
+use crate::frontend::console::listing::{Key, listing};
 use crate::frontend::console::params::topic_url;
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
-    badge, card, count, empty, filter_form, label, open_by_name, paginate, passes_filter, table, tiles, time,
+    badge, card, count, empty, filter_form, label, open_by_name, passes_filter, per_second, tiles, time,
     topic_link, warnings,
 };
 use crate::model::{ErrorCode, Resource, Result, is_derived, resource};
 use crate::service::cluster_progress::Progress;
 
-fn stored(copy: &TopicInfo) -> u64 {
-    copy.queue_info.iter().map(|queue| queue.max_offset.saturating_sub(queue.min_offset)).sum()
-}
-
-fn access(permission: u32) -> &'static str {
+pub(super) fn access(permission: u32) -> &'static str {
     match permission & 6 {
         6 => "Read and write",
         4 => "Read only",
@@ -36,7 +36,7 @@ fn access(permission: u32) -> &'static str {
 
 pub(super) async fn list(session: &Session) -> Result<Page> {
     let params = &session.params;
-    let create = html! { a.button.primary href="/topics/new" { "Create topic" } };
+    let create = topic_forms::create_button(session).await;
     let gathered =
         match session.gather("", &ListTopicsRequest { with_queues: true, ..Default::default() }).await {
             Err(error) if error.code == ErrorCode::Forbidden => {
@@ -53,30 +53,67 @@ pub(super) async fn list(session: &Session) -> Result<Page> {
             topics.entry(key).or_default().push((group.as_str(), copy));
         }
     }
-    let topics = Vec::from_iter(topics.into_values());
-    let (shown, pager) = paginate(params, &["filter"], &topics)?;
-    let headings = ["Topic", "Type", "Broker groups", "Access", "#Queues", "#Stored messages"];
+    let topics = Vec::from_iter(topics.into_values().map(|copies| Row::new(session, &copies)));
+    let headings = ["Topic", "Type", "Broker groups", "Access", "#Queues", "#Stored messages", "#Messages/s"];
     let content = match (topics.is_empty(), params.text("filter")) {
         (true, "") => empty("No topics yet", "Create one here or with mqadmin topic create."),
         (true, _) => empty("No topic matches", "The filter looks for a part of the name."),
-        (false, _) => html! { (table(&headings, html! { @for copies in shown { (row(copies)) } })) (pager) },
+        (false, _) => listing(params, &headings, topics, Row::keys, Row::render)?,
     };
     let body = html! { (warnings(&gathered.gaps)) (card("", content)) };
     Ok(Page::live("Topics", body).with_actions(html! { (filter_form(params, "topics")) (create) }))
 }
 
-fn row(copies: &[(&str, &TopicInfo)]) -> Markup {
-    let (first, all) = (copies[0].1, || copies.iter().map(|(_, copy)| *copy));
-    html! {
-        tr {
-            th scope="row" { (topic_link(&resource(&first.namespace, &first.name))) }
-            td { (badge("plain", topic_type::name(first.message_type))) }
-            td.wrap { (Vec::from_iter(copies.iter().map(|(group, _)| *group)).join(", ")) }
-            td { (access(all().fold(0, |any, copy| any | copy.permission))) }
-            td.number { (count(all().map(|copy| u64::from(copy.queues)).sum())) }
-            td.number { (count(all().map(stored).sum())) }
+/// A topic, summed over its copies.
+struct Row {
+    topic: Resource,
+    kind: &'static str,
+    broker_groups: String,
+    access: &'static str,
+    queues: u64,
+    stored: u64,
+    rate: Option<u64>,
+}
+
+impl Row {
+    fn new(session: &Session, copies: &[(&str, &TopicInfo)]) -> Self {
+        let (first, all) = (copies[0].1, || copies.iter().map(|(_, copy)| *copy));
+        let samples = session.history.of_topic(&(first.namespace.clone(), first.name.clone()));
+        Self {
+            topic: resource(&first.namespace, &first.name),
+            kind: topic_type::name(first.message_type),
+            broker_groups: Vec::from_iter(copies.iter().map(|(group, _)| *group)).join(", "),
+            access: access(all().fold(0, |any, copy| any | copy.permission)),
+            queues: all().map(|copy| u64::from(copy.queues)).sum(),
+            stored: all().map(TopicInfo::stored).sum(),
+            rate: rate(&samples, |sample| sample.arrived),
         }
     }
+
+    fn keys(&self) -> [Key; 7] {
+        let [topic, kind, groups, access] =
+            [&label(&self.topic), self.kind, &self.broker_groups, self.access].map(Key::text);
+        [topic, kind, groups, access, self.queues.into(), self.stored.into(), Key::Number(self.rate)]
+    }
+
+    fn render(&self) -> Markup {
+        html! {
+            tr {
+                th scope="row" { (topic_link(&self.topic)) }
+                td { (badge("plain", self.kind)) }
+                td.wrap { (self.broker_groups) }
+                td { (self.access) }
+                td.number { (count(self.queues)) }
+                td.number { (count(self.stored)) }
+                td.number { (per_second(self.rate)) }
+            }
+        }
+    }
+}
+
+fn may_read(session: &Session, topic: &Resource) -> bool {
+    let Resource { namespace, name: topic } = topic.clone();
+    session.permits(&ReadTopicRequest { namespace, topic, ..Default::default() })
 }
 
 pub(super) fn offsets_request(topic: &Resource) -> QueueOffsetsRequest {
@@ -108,16 +145,19 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
     let gathered = gathered?;
     let copies = || gathered.found.iter().filter_map(|(_, response)| response.topic.as_ref());
     let kind = copies().next().map_or(0, |copy| copy.message_type);
+    let samples = session.history.of_topic(&(topic.namespace.clone(), topic.name.clone()));
+    let arriving = [Series::rate("Arriving", &samples, |sample| sample.arrived)];
     let figures = [
         ("Type", topic_type::name(kind).to_owned()),
         ("Broker groups", copies().count().to_string()),
         ("Queues", count(copies().map(|copy| u64::from(copy.queues)).sum())),
-        ("Stored messages", count(copies().map(stored).sum())),
+        ("Stored messages", count(copies().map(TopicInfo::stored).sum())),
+        ("Messages per second", per_second(rate(&samples, |sample| sample.arrived))),
     ];
     let body = html! {
-        (confirmation(session, &topic))
         (warnings(&gathered.gaps))
         (tiles(&figures))
+        (card("Messages per second", chart::lines("Arriving messages per second", &arriving)))
         @if let Some(progress) = &progress {
             (card("Consumer groups", match progress {
                 Ok(progress) => consumers::of_topic(progress),
@@ -128,7 +168,8 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         (producers)
     };
     let actions = html! {
-        a.button href=(topic_url("/messages", &topic, &[])) { "Browse messages" }
+        (topic_forms::buttons(session, &topic))
+        @if may_read(session, &topic) { a.button href=(topic_url("/messages", &topic, &[])) { "Browse messages" } }
         @if send::is_offered(session, &topic, kind) {
             a.button.primary href=(topic_url("/topic/send", &topic, &[])) { "Send a message" }
         }
@@ -136,47 +177,44 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
     Ok(Page::live(label(&topic), body).with_actions(actions))
 }
 
-/// Confirms the change that led to this page.
-fn confirmation(session: &Session, topic: &Resource) -> Markup {
-    html! {
-        @if !session.params.text("created").is_empty() {
-            p.notice.good role="status" { "Created topic " (label(topic)) "." }
-        }
-    }
-}
+/// A queue with its broker group, its access and the time of its last message.
+type QueueRow<'a> = (&'a str, &'a QueueInfo, &'static str, u64);
 
 fn queues(session: &Session, topic: &Resource, found: &[(String, QueueOffsetsResponse)]) -> Result<Markup> {
-    let mut queues = Vec::new();
+    let (mut queues, may_read) = (Vec::new(), may_read(session, topic));
     for (group, response) in found {
         let Some(copy) = &response.topic else { continue };
-        let times = response.last_store_times.iter();
-        queues.extend(copy.queue_info.iter().zip(times).map(|(queue, time)| (group, copy, queue, *time)));
+        for (queue, last) in copy.queue_info.iter().zip(&response.last_store_times) {
+            let is_drained = (1..=queue.queue).contains(&copy.write_queues);
+            queues.push((
+                group.as_str(),
+                queue,
+                access(copy.permission & if is_drained { 4 } else { 6 }),
+                *last,
+            ));
+        }
     }
-    let (shown, pager) = paginate(&session.params, &["namespace", "topic"], &queues)?;
-    let rows = html! {
-        @for (group, copy, queue, last) in shown {
-            @let (number, from) = (queue.queue.to_string(), queue.min_offset.to_string());
-            @let fields = [("by", "offset"), ("broker_group", group.as_str()), ("queue", &number), ("q", &from)];
-            @let is_drained = (1..=queue.queue).contains(&copy.write_queues);
+    let numbers = |queue: &QueueInfo| {
+        [queue.min_offset, queue.max_offset, queue.max_offset.saturating_sub(queue.min_offset)]
+    };
+    let keys = |&(group, queue, access, last): &QueueRow<'_>| {
+        let [first, next, stored] = numbers(queue).map(Key::from);
+        [Key::text(group), u64::from(queue.queue).into(), Key::text(access), first, next, stored, last.into()]
+    };
+    let row = |&(group, queue, access, last): &QueueRow<'_>| {
+        let (number, from) = (queue.queue.to_string(), queue.min_offset.to_string());
+        let fields = [("by", "offset"), ("broker_group", group), ("queue", &number), ("q", &from)];
+        html! {
             tr {
                 td { (group) }
-                td { a href=(topic_url("/messages", topic, &fields)) { "Queue " (number) } }
-                td { (access(copy.permission & if is_drained { 4 } else { 6 })) }
-                td.number { (count(queue.min_offset)) }
-                td.number { (count(queue.max_offset)) }
-                td.number { (count(queue.max_offset.saturating_sub(queue.min_offset))) }
-                td.number { (time(*last)) }
+                td { a href=[may_read.then(|| topic_url("/messages", topic, &fields))] { "Queue " (number) } }
+                td { (access) }
+                @for number in numbers(queue) { td.number { (count(number)) } }
+                td.number { (time(last)) }
             }
         }
     };
-    let headings = [
-        "Broker group",
-        "Queue",
-        "Access",
-        "#First offset",
-        "#Next offset",
-        "#Messages",
-        "#Last stored (UTC)",
-    ];
-    Ok(html! { (table(&headings, rows)) (pager) })
+    let headings =
+        ["Broker group", "Queue", "Access", "#First offset", "#Next offset", "#Messages", "#Last stored"];
+    listing(&session.params, &headings, queues, keys, row)
 }

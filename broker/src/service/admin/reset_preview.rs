@@ -1,0 +1,83 @@
+//! Computes what a reset of a consumer group's offsets would do in every broker group.
+
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use mq_protocol::cluster::{GetConsumerProgressRequest, QueueOffsetsRequest, ResetOffsetRequest};
+
+use super::{AdminService, GroupRequest as _};
+use crate::model::{Queue, RequestContext, Result, SearchOffsetRequest, resource};
+use crate::service::placement::retry_later;
+use crate::service::validate;
+
+const CONCURRENT_SEARCHES: usize = 16;
+
+/// The reset of one copy of a topic.
+pub(crate) struct CopyReset {
+    pub broker_group: String,
+    /// The topic's id and incarnation.
+    pub identity: (u32, u32),
+    /// The store time to reset to. It is at most 1 ms after the newest message, so later sends do not move the targets.
+    pub time: u64,
+    pub queues: Vec<QueueMove>,
+}
+
+pub(crate) struct QueueMove {
+    pub queue: u32,
+    pub current: u64,
+    pub target: u64,
+    pub end: u64,
+}
+
+impl AdminService {
+    /// Previews a reset of the subscription in `reset` to the store time that `time_in` gives for each broker group.
+    /// Fails unless all respond.
+    pub(crate) async fn preview_reset(
+        &self,
+        cx: &RequestContext,
+        reset: &ResetOffsetRequest,
+        time_in: &(dyn Fn(&str) -> Result<u64> + Sync),
+    ) -> Result<Vec<CopyReset>> {
+        let ResetOffsetRequest { namespace, topic, subscription_group: consumer_group, .. } = reset.clone();
+        let name = resource(&namespace, &topic);
+        validate::names(&resource(&namespace, &consumer_group), &name)?;
+        let offsets =
+            QueueOffsetsRequest { namespace: namespace.clone(), topic: topic.clone(), ..Default::default() };
+        let progress = GetConsumerProgressRequest { namespace, consumer_group, topic, ..Default::default() };
+        let gathered = self.gather(cx, Vec::from_iter(self.known_broker_groups()), &offsets).await?;
+        if !gathered.gaps.is_empty() {
+            return Err(retry_later(format!(
+                "a reset needs every broker group. {}",
+                gathered.gaps.join(" ")
+            )));
+        }
+        let mut copies = Vec::new();
+        for (broker_group, offsets) in gathered.found {
+            let time =
+                time_in(&broker_group)?.min(offsets.last_store_times.iter().max().map_or(0, |last| last + 1));
+            let consumers = progress.clone().execute(self, cx, &broker_group).await?.consumer_groups;
+            let mut searches = Vec::new();
+            for lag in
+                consumers.into_iter().flat_map(|consumer| consumer.topics).flat_map(|topic| topic.queues)
+            {
+                let queue =
+                    Queue { topic: name.clone(), id: lag.queue, broker_group: Some(broker_group.clone()) };
+                let request = SearchOffsetRequest { queue, store_time_ms: Some(time), end: false };
+                let search = async move {
+                    let target = self.broker.search_offset(cx, request).await?;
+                    let (queue, current, end) =
+                        (lag.queue, lag.consumer_offset, lag.broker_offset.max(target));
+                    Result::<_>::Ok(QueueMove { queue, current, target, end })
+                };
+                searches.push(search.boxed());
+            }
+            let queues = stream::iter(searches).buffered(CONCURRENT_SEARCHES).try_collect::<Vec<_>>().boxed();
+            let copy = offsets.topic.unwrap_or_default();
+            copies.push(CopyReset {
+                broker_group,
+                identity: (copy.id, copy.incarnation),
+                time,
+                queues: queues.await?,
+            });
+        }
+        Ok(copies)
+    }
+}
