@@ -1,9 +1,8 @@
-"""Runs `config check` for every server container, with its own user, command, environment and mounts.
+"""Runs `config check` for every server of the compose file, with its own user, command, environment and mounts.
 
-Called by containers.sh inside its sandbox:  containers.py WORK_DIR IMAGE SERVICE_MONITOR
+Called by containers.sh inside its sandbox:  containers.py WORK_DIR IMAGE
 """
 
-import base64
 import json
 import os
 import shlex
@@ -13,8 +12,6 @@ import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-
-import yaml
 
 USER = 10001
 
@@ -27,13 +24,15 @@ class Container:
     # Directory on this machine by mount point.
     mounts: dict[str, Path]
     environment: dict[str, str] = field(default_factory=dict)
+    # The command that enters its network namespace.
+    network: list[str] = field(default_factory=list)
 
     def command_line(self, command: list[str]) -> list[str]:
         steps = [shlex.join(["mount", "--mkdir", "--bind", str(source), target]) for target, source in self.mounts.items()]
         variables = [f"{name}={value}" for name, value in self.environment.items()]
         user = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--no-new-privs"]
         script = " && ".join([*steps, 'cd /var/lib/raftmq && exec "$@"'])
-        return ["unshare", "--mount", "sh", "-c", script, "sh", *user, "env", "-i", "PATH=/usr/bin", *variables, *command]
+        return [*self.network, "unshare", "--mount", "sh", "-c", script, "sh", *user, "env", "-i", "PATH=/usr/bin", *variables, *command]
 
     def output(self, command: list[str]) -> str:
         return subprocess.check_output(self.command_line(command), text=True, timeout=60)
@@ -86,64 +85,5 @@ def check_compose(work: Path, image: str) -> None:
         check_server(containers[name], name)
 
 
-def pod_volume(spec: Object, objects: dict[tuple[str, str], Object], path: Path) -> Path:
-    """Writes the files of a ConfigMap or Secret volume as the kubelet does with `fsGroup`."""
-    files, mode = {}, 0o644
-    if "configMap" in spec:
-        files = {name: text.encode() for name, text in objects["ConfigMap", spec["configMap"]["name"]]["data"].items()}
-    elif "secret" in spec:
-        data = objects["Secret", spec["secret"]["secretName"]]["data"]
-        files, mode = {name: base64.b64decode(text) for name, text in data.items()}, spec["secret"]["defaultMode"]
-    volume(path)
-    for name, content in files.items():
-        (path / name).write_bytes(content)
-        (path / name).chmod(mode)
-        os.chown(path / name, 0, USER)
-    return path
-
-
-def pod_container(stateful_set: Object, pod: str, objects: dict[tuple[str, str], Object], work: Path) -> Container:
-    spec = stateful_set["spec"]["template"]["spec"]
-    (container,) = spec["containers"]
-    volumes = {entry["name"]: entry for entry in spec["volumes"]}
-    volumes |= {claim["metadata"]["name"]: {} for claim in stateful_set["spec"]["volumeClaimTemplates"]}
-    mounts = {
-        mount["mountPath"]: pod_volume(volumes[mount["name"]], objects, work / "pods" / pod / mount["name"])
-        for mount in container["volumeMounts"]
-    }
-    environment = {entry["name"]: entry.get("value", pod).replace("$(POD_NAME)", pod) for entry in container["env"]}
-    return Container([word.replace("$(POD_NAME)", pod) for word in container["command"]], mounts, environment)
-
-
-def check_kubernetes(work: Path, image: str, monitor: Object) -> None:
-    documents = yaml.safe_load_all((work / "kubernetes.yaml").read_text())
-    objects = {(document["kind"], document["metadata"]["name"]): document for document in documents}
-    (endpoint,) = monitor["spec"]["endpoints"]
-    for name in ("namesrv", "broker"):
-        stateful_set = objects["StatefulSet", name]
-        spec, namespace = stateful_set["spec"], stateful_set["metadata"]["namespace"]
-        service, budget = objects["Service", spec["serviceName"]], objects["PodDisruptionBudget", name]
-        (container,) = spec["template"]["spec"]["containers"]
-        assert container["image"] == image, f"the image is not {image}"
-        labels = spec["template"]["metadata"]["labels"]
-        assert labels == spec["selector"]["matchLabels"] == service["spec"]["selector"] == budget["spec"]["selector"]["matchLabels"]
-        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-        assert ports == {port["name"]: port["port"] for port in service["spec"]["ports"]}
-        assert all(container[f"{kind}Probe"]["httpGet"]["port"] in ports for kind in ("startup", "liveness", "readiness"))
-        assert monitor["spec"]["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
-        assert endpoint["port"] in ports
-        for pod in (f"{name}-{ordinal}" for ordinal in range(spec["replicas"])):
-            server = pod_container(stateful_set, pod, objects, work)
-            check_server(server, f"{pod}.{spec['serviceName']}.{namespace}.svc", set(ports.values()))
-            verify = ["openssl", "verify", "-CAfile", "/etc/raftmq/tls/ca.pem", "-verify_hostname", endpoint["tlsConfig"]["serverName"]]
-            server.output([*verify, server.environment["MQ_TLS_CERTIFICATE"]])
-
-
-def main() -> None:
-    work, image = Path(sys.argv[1]), sys.argv[2]
-    check_compose(work, image)
-    check_kubernetes(work, image, yaml.safe_load(Path(sys.argv[3]).read_text()))
-
-
 if __name__ == "__main__":
-    main()
+    check_compose(Path(sys.argv[1]), sys.argv[2])

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Validates the Dockerfile, the compose file and the Kubernetes manifests without a container engine.
+# Validates the Dockerfile and the compose file, and runs the pods of the Helm chart, without a container engine.
 #   tests/package/containers.sh BIN_DIR
 set -euo pipefail
 bin=$(realpath "${1:?usage: tests/package/containers.sh BIN_DIR}")
@@ -21,11 +21,20 @@ PATH=/usr/bin:$PATH
 version=$(mqbroker --version | cut -d' ' -f2)
 
 docker-compose --file deploy/docker/compose.yaml --profile tools config --format json >"$work/compose.json"
+python=$RAFTMQ_CONTAINER_TOOLS/venv/bin/python
+"$python" -B tests/package/containers.py "$work" "raftmq:$version"
 
-mkdir "$work/kubernetes"
-cp deploy/kubernetes/*.{yaml,sh} "$work/kubernetes"
-"$work/kubernetes/init.sh" >/dev/null
-kustomize build "$work/kubernetes" >"$work/kubernetes.yaml"
-kubernetes-validate --strict --quiet --kubernetes-version 1.30 "$work/kubernetes.yaml"
-
-"$RAFTMQ_CONTAINER_TOOLS/venv/bin/python" -B tests/package/containers.py "$work" "raftmq:$version" deploy/kubernetes/service-monitor.yaml
+cd "$work"
+NAMESPACE=queues "$top/deploy/helm/init.sh" --timers test
+"$top/deploy/helm/values.sh" >members.yaml
+render() { KUBECONFIG=/dev/null helm template raftmq "$top/deploy/helm/raftmq" --namespace queues --values members.yaml "$@"; }
+# rejects TEXT OPTION...
+rejects() { [[ $(render "${@:2}" 2>&1 >/dev/null) == *"$1"* ]] || fail "the chart does not reject ${*:2} with '$1'"; }
+rejects "do not fit" --namespace other
+rejects replicas --set broker.replicas=5
+rejects broker-3 --set 'join={broker-3}'
+render >chart.yaml
+kubernetes-validate --strict --quiet --kubernetes-version 1.30 chart.yaml
+render --set serviceMonitor.enabled=true >chart.yaml
+PYTHONPATH=$top/tests/package "$python" -B "$top/tests/kubernetes/rendered.py" "$work" "raftmq:$version" chart.yaml ||
+  { tail -n 15 ./*.log >&2; exit 1; }

@@ -8,7 +8,7 @@ readonly REQUIREMENTS=tests/package/requirements.txt
 
 if cmp -s $LOCK "$CONDA/verified.lock" && cmp -s $REQUIREMENTS "$VENV/requirements.txt"; then exit 0; fi
 if [ "${1:-}" = --check ]; then echo "error: the container validators are missing; run make setup" >&2; exit 1; fi
-# Status 3: no packages for this platform, so docker-compose and kustomize must be on the PATH.
+# Status 3: no packages for this platform, so docker-compose and helm must be on the PATH.
 bash deploy/conda/install.sh $LOCK "$CONDA" || [ $? -eq 3 ]
 if ! cmp -s $REQUIREMENTS "$VENV/requirements.txt"; then
   echo "setup    installing hadolint and kubernetes-validate"

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Replaces the pods one at a time, each once its /restartz reports that its groups can spare it.
 #   rolling-restart.sh [namesrv|broker]...     default: both
-# WAIT=SECONDS limits each wait (default 600).
+# WAIT=SECONDS limits each wait (default 600), and NAMESPACE defaults to raftmq.
 set -euo pipefail
 readonly WAIT=${WAIT:-600}
 declare -rA PROBE_PORT=([namesrv]=9879 [broker]=8082)
 
 usage() { echo "error: $1; usage: [WAIT=SECONDS] rolling-restart.sh [namesrv|broker]..." >&2; exit 2; }
-kube() { kubectl --namespace raftmq "$@"; }
+kube() { kubectl --namespace "${NAMESPACE:-raftmq}" "$@"; }
 
 # wait_until_restartable POD PORT
 wait_until_restartable() {

@@ -1,0 +1,94 @@
+{{/* The labels of a component. They are the StatefulSets' selectors, which cannot change. */}}
+{{- define "raftmq.labels" -}}
+{ app.kubernetes.io/name: raftmq, app.kubernetes.io/component: {{ . }} }
+{{- end }}
+
+{{/* Checks the members, and prints what their settings determine. */}}
+{{- define "raftmq.layout" }}
+{{- $pods := list }}
+{{- range $server := list "namesrv" "broker" }}
+  {{- range $ordinal, $member := (get $.Values $server).members }}
+    {{- $pod := printf "%s-%d" $server $ordinal }}
+    {{- $host := printf "%s.%s.%s.svc" $pod $server $.Release.Namespace }}
+    {{- if ne $member.host $host }}
+      {{- fail (printf "the settings and certificate of %s do not fit the pod %s" $member.host $host) }}
+    {{- end }}
+    {{- with ($member.settings | b64dec | fromToml).Error }}
+      {{- fail (printf "the settings of %s: %s" $pod .) }}
+    {{- end }}
+    {{- $pods = append $pods $pod }}
+  {{- else }}
+    {{- fail (printf "%s.members is empty; pass the output of values.sh" $server) }}
+  {{- end }}
+{{- end }}
+{{- range concat .Values.join .Values.maintenance }}
+  {{- if not (has . $pods) }}
+    {{- fail (printf "join or maintenance names %q, but the pods are %s" . (join ", " $pods)) }}
+  {{- end }}
+{{- end }}
+{{- $settings := (first .Values.broker.members).settings | b64dec | fromToml }}
+{{- $groups := dict }}
+{{- $clients := dict "grpc" 8081 "api" 10911 }}
+{{- range $settings.remoting.port }}
+  {{- $port := splitList ":" .listen | last | atoi }}
+  {{- $suffix := trimPrefix "broker-" .group }}
+  {{- $ports := dict "remoting" $port }}
+  {{- if ne $port 10911 }}
+    {{- $_ := set $clients (print "remoting-" $suffix) $port }}
+  {{- end }}
+  {{- if $settings.remoting.vip_channel }}
+    {{- $_ := set $ports "vip" (sub $port 2) }}
+    {{- $_ := set $clients (print "vip-" $suffix) (sub $port 2) }}
+  {{- end }}
+  {{- $_ := set $groups .group $ports }}
+{{- end }}
+cluster: {{ quote $settings.cluster }}
+nodeName: {{ dig "node_tls" "name" "" $settings | quote }}
+nameServers: {{ join ";" $settings.name.members | quote }}
+groups: {{ toJson $groups }}
+# The ports are grouped by who uses them.
+servers:
+  broker:
+    probePort: 8082
+    # One broker group without a quorum must not empty the Services of the others.
+    readiness: /readyz?any
+    ports: { clients: {{ toJson $clients }}, members: { raft: 10912 }, metrics: { metrics: 5557 }, console: { probes: 8082 } }
+  namesrv:
+    probePort: 9879
+    readiness: /readyz
+    ports: { clients: { api: 9876 }, members: { raft: 9878 }, metrics: { metrics: 9879 } }
+{{- end }}
+
+{{/* What the pods of a server and those of the Job share. It takes the root context and the server. */}}
+{{- define "raftmq.pod" }}
+{{- $values := (first .).Values }}
+{{- $server := last . -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+imagePullSecrets: {{ toJson $values.image.pullSecrets }}
+nodeSelector: {{ toJson (get $values $server).nodeSelector }}
+tolerations: {{ toJson (get $values $server).tolerations }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+volumes:
+  - name: settings
+    configMap: { name: {{ $server }} }
+  - name: tls
+    # Mode 0440: the files belong to root and to fsGroup.
+    secret: { secretName: {{ $server }}-tls, defaultMode: 288 }
+  - name: tmp
+    emptyDir: {}
+{{- end }}
+
+{{- define "raftmq.container" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}

@@ -1,0 +1,40 @@
+{{- $layout := include "raftmq.layout" . | fromYaml }}
+{{- range $server, $_ := $layout.servers }}
+{{- $members := (get $.Values $server).members }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: {{ $server }}, namespace: {{ quote $.Release.Namespace }} }
+data:
+  {{- range $ordinal, $member := $members }}
+  {{ $server }}-{{ $ordinal }}.toml: {{ b64dec $member.settings | toJson }}
+  {{- end }}
+  # A StatefulSet cannot stop a chosen pod, so a pod in maintenance idles instead.
+  start.sh: |
+    set -eu
+    rm -f /tmp/maintenance
+    case " {{ join " " $.Values.maintenance }} " in *" $POD_NAME "*)
+      echo "$POD_NAME is in maintenance: its server is not started" | tee /tmp/maintenance
+      trap 'exit 0' TERM
+      sleep infinity &
+      wait
+      exit
+    esac
+    case " {{ join " " $.Values.join }} " in *" $POD_NAME "*) set -- "$@" --join ;; esac
+    exec "$@"
+  mqadmin.sh: |
+    tls=/etc/raftmq/tls
+    export NAMESRV_ADDR={{ squote $layout.nameServers }}
+    exec mqadmin --tls-ca $tls/ca.pem --node-certificate "$tls/$POD_NAME.pem" --node-key "$tls/$POD_NAME.key"
+    {{- with $layout.nodeName }} --node-name {{ squote . }}{{ end }} "$@"
+---
+apiVersion: v1
+kind: Secret
+metadata: { name: {{ $server }}-tls, namespace: {{ quote $.Release.Namespace }} }
+data:
+  ca.pem: {{ (first $members).ca }}
+  {{- range $ordinal, $member := $members }}
+  {{ $server }}-{{ $ordinal }}.pem: {{ $member.certificate }}
+  {{ $server }}-{{ $ordinal }}.key: {{ $member.key }}
+  {{- end }}
+{{- end }}
