@@ -16,7 +16,7 @@ test test-all matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
 help:
 	@echo "make demo [FILE=...]    three name servers, three brokers: send every line, kill leaders, receive, compare"
 	@echo "make release            optimised binaries (make build: debug binaries)"
-	@echo "make dist               a tarball and a Debian package in dist/"
+	@echo "make dist               a tarball, a Debian package and an RPM in dist/"
 	@echo "make install [PREFIX=]  installs the programs, systemd units and completions (default: /usr/local)"
 	@echo "make test               the Rust tests, the cluster tests and a short fault run; needs no root"
 	@echo "make test-all           everything that CI runs: also linters, official clients, packages and sandboxed faults"

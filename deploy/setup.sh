@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what the build and the tests need. Debian packages are installed only as root; otherwise the command is printed.
+# Installs what the build and the tests need. Packages of apt or dnf are installed only as root; otherwise the command is printed.
 #   deploy/setup.sh [--build | --test | --dist] [--check]
 # By default, everything that `make test-all` needs.     --build: only what the build and the demo need
 # --test: that and the test runner     --dist: that and the packaging tools     --check: never installs
@@ -23,18 +23,29 @@ fail() { echo "error: $*" >&2; exit 1; }
 have() { PATH=$PATH:/usr/sbin:/sbin command -v "$1" >/dev/null; }
 have_venv() { python3 -c 'import venv, ensurepip' 2>/dev/null; }
 missing=()
-need() { missing+=("$1"); }
+if have apt-get || ! have dnf; then manager=apt-get; else manager=dnf; fi
+# need PACKAGE [NAME IN DNF]
+need() { if [ $manager = dnf ]; then missing+=("${2:-$1}"); else missing+=("$1"); fi; }
+
+# exists PATTERN...
+exists() {
+  local pattern
+  for pattern in "$@"; do ! compgen -G "$pattern" >/dev/null || return 0; done
+  return 1
+}
 
 install_missing() {
   [ ${#missing[@]} -gt 0 ] || return 0
   local line="apt-get install --yes --no-install-recommends ${missing[*]}" log
-  if $check_only || [ "$(id -u)" -ne 0 ] || ! have apt-get; then
+  if [ $manager = dnf ]; then line="dnf install --assumeyes ${missing[*]}"; fi
+  have $manager || fail "install this system's equivalents of these Debian packages: ${missing[*]}"
+  if $check_only || [ "$(id -u)" -ne 0 ]; then
     printf 'missing packages; type:\n\n    sudo %s\n\n' "$line" >&2
     exit 1
   fi
   echo "setup    installing ${missing[*]}"
   export DEBIAN_FRONTEND=noninteractive
-  if ! log=$({ $line || { apt-get update && $line; }; } 2>&1); then
+  if ! log=$({ $line || { [ $manager = apt-get ] && apt-get update && $line; }; } 2>&1); then
     tail -n 15 <<<"$log" >&2
     printf 'error: the packages could not be installed; type:\n\n    %s\n\n' "$line" >&2
     exit 1
@@ -48,17 +59,18 @@ install_prebuilt() {
 }
 
 find_build_packages() {
-  have g++ || need g++
+  have g++ || need g++ gcc-c++
   # bindgen, for RocksDB's wrapper, loads libclang at build time and needs clang's own headers; libclang-cpp is another library.
-  if ! compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null && [ -z "${LIBCLANG_PATH:-}" ]; then
-    need libclang1-14
+  if [ -z "${LIBCLANG_PATH:-}" ]; then
+    local dirs=(/usr{,/local}/lib{,64}{,'/llvm*/lib*','/llvm/*/lib*'}) library='/libclang[-.][0-9s]*' header='/clang/*/include/stddef.h'
+    if ! exists "${dirs[@]/%/$library}" || ! exists "${dirs[@]/%/$header}"; then need libclang-dev clang-devel; fi
   fi
-  compgen -G '/usr/lib/llvm-*/lib/clang/*/include/stddef.h' >/dev/null || need libclang-common-14-dev
   # The build needs Python only to download RocksDB without a conda client.
-  if ! $build_only || ! { have micromamba || have mamba || have conda; }; then have_venv || need python3-venv; fi
+  if ! $build_only || ! { have micromamba || have mamba || have conda; }; then have_venv || need python3-venv python3; fi
 }
 
 find_packaging_packages() {
+  have rpmbuild || need rpm rpm-build
   have patchelf || need patchelf
   have python3 || need python3
   if have dpkg-deb; then have dpkg-shlibdeps || need dpkg-dev; fi
@@ -67,6 +79,8 @@ find_packaging_packages() {
 find_test_packages() {
   have systemd-analyze || need systemd
   have openssl || need openssl
+  have keepalived || need keepalived
+  have haproxy || need haproxy
   have jq || need jq
   have shellcheck || need shellcheck
   # The fault suite's sandbox.

@@ -9,14 +9,16 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use mq_tests::{CommandExt, command, repository, write};
 
 const MOCK_MICROMAMBA: &str = r#"#!/usr/bin/env bash
-prefix=$4
+prefix=$4 lock=rocksdb
+[[ $* != *sysroot_linux* ]] || lock=sysroot
 mkdir -p "$prefix/conda-meta" "$prefix/lib"
-grep -v '^#' deploy/conda/rocksdb.lock | while read -r name version build sha256; do
+grep -v '^#' deploy/conda/$lock.lock | while read -r name version build sha256; do
   echo "{\"sha256\": \"$sha256\"}" >"$prefix/conda-meta/$name-$version-$build.json"
 done
 cc -shared -x c /dev/null -o "$prefix/lib/librocksdb.so"
 case $CHANNEL in
   offline) exit 1 ;;
+  no-sysroot) [ $lock != sysroot ] ;;
   corrupt) echo "File not valid: SHA256 doesn't match expectation"; exit 1 ;;
   replaced) sed -i 's/: "./: "x/' "$prefix"/conda-meta/snappy-*.json ;;
   unpinned) touch "$prefix/conda-meta/extra-1-0.json" ;;
@@ -52,6 +54,10 @@ fn uses_prebuilt_rocksdb_only_if_verified_and_loadable() {
     check("CHANNEL=corrupt", 1, "checksum mismatch", source);
     check("CHANNEL=replaced", 1, "checksum mismatch: snappy", source);
     check("CHANNEL=unpinned", 1, "extra-1-0", source);
+    check("CHANNEL=no-sysroot", 0, "this machine's glibc", &prebuilt);
+    let root = bash("", r#". deploy/build-env.sh; echo -n "$RAFTMQ_SYSROOT""#).run();
+    let flags = format!(" --sysroot={root} -B{root}/usr/lib64 -L{root}/usr/lib64 -L{lib}");
+    let prebuilt = prebuilt + &flags.replace(" -", " -C link-arg=-");
     check("CHANNEL=working", 0, "(prebuilt)", &prebuilt);
     check("CHANNEL=offline", 0, "(prebuilt)", &prebuilt);
     check("CHANNEL=working ROCKSDB_COMPILE=1", 0, "ROCKSDB_COMPILE is set", source);

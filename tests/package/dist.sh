@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs the programs, then installs and runs the tarball and the Debian package without the checkout and the build cache.
+# Packs the programs, then installs and runs the tarball and both packages without the checkout and the build cache.
 #   tests/package/dist.sh BIN_DIR
 set -euo pipefail
 bin=$(realpath "${1:?usage: tests/package/dist.sh BIN_DIR}")
@@ -27,7 +27,7 @@ from_unit() {
 # verify_units PREFIX: systemd-analyze exits with 0 on an unknown setting, so its output counts too
 verify_units() {
   local problems
-  problems=$(systemd-analyze verify "$1"/lib/systemd/system/raftmq-{broker,namesrv}.service 2>&1) || fail "$problems"
+  problems=$(systemd-analyze verify "$1"/lib/systemd/system/raftmq-{broker,namesrv,keepalived}.service 2>&1) || fail "$problems"
   [[ $problems != *raftmq* ]] || fail "$problems"
 }
 
@@ -49,6 +49,38 @@ test_tarball() {
   DESTDIR=$work/root "$work/un packed/install.sh" /opt/raftmq
   grep -q '^ExecStart=/opt/raftmq/bin/mqbroker ' "$work/root/opt/raftmq/lib/systemd/system/raftmq-broker.service"
   "$work/root/opt/raftmq/bin/mqbroker" --version
+}
+
+# The loader checks every symbol version, and with LD_BIND_NOW every symbol.
+test_old_glibc() {
+  local program
+  mkdir "$work/old"
+  for program in mqadmin mqbroker mqnamesrv; do
+    printf '#!/bin/sh\nLD_BIND_NOW=1 exec %q --library-path %q %q "$@"\n' \
+      "$work/glibc/ld-2.17.so" "$work/glibc" "$work/un packed/bin/$program" | install /dev/stdin "$work/old/$program"
+  done
+  write_settings "$work" "$work/old/data"
+  PATH=$work/old:$PATH with_servers from_path round_trip
+  [[ $(dpkg-deb --field "$work"/dist/*.deb Depends) == *"libc6 (>= 2.17)"* ]] || fail "the Debian package needs another glibc than 2.17"
+  [[ $(rpm --query --requires --package "$work"/dist/*.rpm) == *"glibc >= 2.17"* ]] || fail "the RPM needs another glibc than 2.17"
+}
+
+rpm() { command rpm --dbpath "$work/rpmdb" "$@"; }
+
+# The database is empty, so no dependency is resolved.
+test_rpm() {
+  rpm --install --nodeps "$work"/dist/*.rpm
+  rpm --verify --nodeps raftmq
+  write_settings /etc/raftmq /var/lib/raftmq
+  with_servers from_unit round_trip
+  echo "# edited" >>/etc/default/raftmq-broker
+  rpm --upgrade --replacepkgs --nodeps "$work"/dist/*.rpm
+  grep -q edited /etc/default/raftmq-broker || fail "an upgrade replaced a configuration file"
+  rpm --erase raftmq
+  if [ -e /usr/bin/mqbroker ] || [ -e /usr/lib/raftmq ]; then fail "the removal left programs behind"; fi
+  [ -d /var/lib/raftmq/broker/broker-a ] || fail "the removal deleted the data"
+  rm -r /etc/raftmq /var/lib/raftmq
+  userdel raftmq
 }
 
 test_installed_files() {
@@ -101,11 +133,17 @@ test_deb() {
 "$top/deploy/package/dist.sh" "$bin" "$work/dist"
 cd "$work/dist"
 sha256sum --check SHA256SUMS
+if [ "$(uname -m)" = x86_64 ]; then
+  # shellcheck source=deploy/build-env.sh
+  cp -a "$(. "$top/deploy/build-env.sh" && echo "$RAFTMQ_SYSROOT/lib64")" "$work/glibc"
+fi
 for dir in "$bin" "$top" "${XDG_CACHE_HOME:-$HOME/.cache}/raftmq"; do
   if [ -d "$dir" ]; then mount -t tmpfs tmpfs "$dir"; fi
 done
 unset LD_LIBRARY_PATH
 export MQ_LOG=error
 test_tarball
+if [ -d "$work/glibc" ]; then test_old_glibc; fi
+test_rpm
 test_deb
-echo "package: the tarball and the Debian package passed"
+echo "package: the tarball, the RPM and the Debian package passed"
