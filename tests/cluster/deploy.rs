@@ -1,11 +1,11 @@
-//! `mqadmin init` and `/restartz`. `tests/hosts` runs both on three hosts.
+//! `mqadmin init`, `mqadmin host` and `/restartz`. `tests/hosts` runs them on three hosts.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use assert_cmd::Command;
-use mq_tests::{Cluster, CommandExt, TIMEOUT, bin_dir, command, read, wait_until};
+use mq_tests::{Cluster, CommandExt, TIMEOUT, bin_dir, command, read, wait_until, write};
 use serde_json::json;
 
 fn init(dir: &Path, args: &str) -> Command {
@@ -33,6 +33,16 @@ fn init_rejects_bad_input_before_it_writes() {
         ("h1 -c a\"b", "cluster name"),
         ("h1 -n h2:9876", "--name-servers"),
         ("h1 --insecure --client-name lb", "--insecure"),
+        ("h1 --virtual-ips 192.0.2.9/24", "prefix length"),
+        ("h1 --virtual-ips 192.0.2.9,192.0.2.9", "listed twice"),
+        ("h1 --groups 1 --virtual-ips 192.0.2.8,192.0.2.9", "one per broker group"),
+        ("192.0.2.1 --virtual-ips 192.0.2.1", "is a host"),
+        ("h1 --virtual-ips 192.0.2.9 --interface a}b", "1 to 15"),
+        ("h1 --virtual-ips 192.0.2.9 --load-balancer lb", "cannot be used with"),
+        ("h1 --interface eth1", "--virtual-ips"),
+        ("h1 h2 --load-balancer H2", "is a host"),
+        ("h1 --data-dir data", "absolute path"),
+        ("h1 --config-dir /a\"b", "absolute path"),
     ] {
         init(&dir, args).exits(2, message);
         assert!(!dir.exists(), "`init {args}` created the directory");
@@ -76,6 +86,38 @@ fn init_writes_private_files_once() {
     let open = work.path().join("open");
     init(&open, "h1 h2 --insecure").exits(0, "tolerates no failure");
     assert!(!open.join("pki").exists() && !read(open.join("hosts/h1/broker.toml")).contains("tls"));
+}
+
+#[test]
+fn a_prepared_host_gets_valid_settings_with_the_edits_of_its_predecessor() {
+    let work = tempfile::tempdir().expect("tempdir");
+    let dir = work.path().join("cluster");
+    let host = |args: &str| {
+        let mut host = command(bin_dir().join("mqadmin"), &format!("host {args} --dir"));
+        host.arg(&dir);
+        host
+    };
+    host("renew").exits(1, "mqadmin init");
+    let (old, new) = (dir.join("hosts/h3"), dir.join("hosts/h4"));
+    let summary = init(&dir, "h1 h2 h3 --load-balancer lb").arg("--config-dir").arg(&new).json();
+    assert_eq!(summary["stable_addresses"]["broker-c"], "lb:10931");
+    let edited = format!("\u{FEFF}# edited\n{}", read(old.join("broker.toml"))).replace('\n', "\r\n");
+    write(old.join("broker.toml"), &edited);
+    host("prepare h4 --replaces h9 --no-ssh").exits(3, "only h1, h2, h3");
+    host("prepare h2 --replaces h3 --no-ssh").exits(2, "already");
+    host("prepare lb --replaces h3 --no-ssh").exits(2, "stable address");
+    host("-c other renew").exits(2, "DefaultCluster");
+    for _ in 0..2 {
+        host("prepare H4 --replaces h3 --no-ssh").exits(0, "host swap h4");
+    }
+    let certificate = read(new.join("tls/node.pem"));
+    host("renew").run();
+    assert_ne!(read(new.join("tls/node.pem")), certificate);
+    assert!(read(new.join("broker.toml")).starts_with("join = true\n# edited\n"));
+    for server in ["broker", "namesrv"] {
+        let mut check = command(bin_dir().join(format!("mq{server}")), "config check -c");
+        check.arg(new.join(format!("{server}.toml"))).run();
+    }
 }
 
 fn restartz(cluster: &Cluster, node: &str) -> String {

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by scenario.sh: turns its namespaces into the administrator's machine, and creates the hosts h1 to h3.
+# Sourced by steps.sh: turns its namespaces into the administrator's machine, and creates the hosts h1 to h5.
 
 [ $$ -eq 1 ] || { echo "error: run this through tests/hosts/run.sh, which isolates it" >&2; exit 2; }
 HERE=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
@@ -18,7 +18,7 @@ become() {
   rm -rf /etc/hosts /etc/resolv.conf /etc/raftmq /var/lib/raftmq
   echo "127.0.0.1 localhost $1.invalid" >/etc/hosts
   echo "$NETWORK.10 admin" >>/etc/hosts
-  for number in 1 2 3; do echo "$NETWORK.$number h$number" >>/etc/hosts; done
+  for number in 1 2 3 4 5; do echo "$NETWORK.$number h$number" >>/etc/hosts; done
   echo "nameserver 127.0.0.1" >/etc/resolv.conf
   for tool in "$HERE"/bin/*; do install -m 755 "$tool" /usr/local/bin; done
 }
@@ -44,10 +44,30 @@ create_machines() {
   mount -t tmpfs -o mode=755 tmpfs /run
   mkdir /run/hosts /run/units
   ln -s "$WORK" /run/logs
-  ip link add name lan type bridge
+  # By default a bridge takes the lowest MAC address of its ports, which changes when one is removed.
+  ip link add name lan address 02:00:00:00:00:10 type bridge
   ip address add $NETWORK.10/24 dev lan
   ip link set lan up
-  for number in 1 2 3; do create_host $number; done
+  for number in 1 2 3 4 5; do create_host $number; done
   become admin
   cd "$WORK/admin" || exit
+}
+
+# The host's link stays up, so nothing tells it or its peers.
+disconnect() { ip link set dev "$1" nomaster; }
+connect() { ip link set dev "$1" master lan; }
+
+cut_power() {
+  disconnect "$1"
+  ssh "$1" systemctl kill raftmq-keepalived raftmq-broker raftmq-namesrv
+  ssh "$1" ip address flush dev eth0 to $NETWORK.96/28
+}
+
+# rename_host OLD NEW: the old name no longer resolves
+rename_host() {
+  local host
+  mv "/run/hosts/$1" "/run/hosts/$2"
+  sed -i "s/ $1\$/ $2/" /etc/hosts
+  # shellcheck disable=SC2029 # the names expand here
+  for host in /run/hosts/*; do ssh "${host##*/}" "sed -i 's/ $1\$/ $2/' /etc/hosts"; done
 }

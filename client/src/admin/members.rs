@@ -5,6 +5,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::cluster::registry_admin_client::RegistryAdminClient;
 use mq_protocol::cluster::{
@@ -226,21 +227,18 @@ impl Admin {
                         let id = self.add_member(group, &replacement.node, &replacement.raft_address).await?;
                         report(format!("added {} as node {id}", replacement.node));
                     }
-                    Step::Wait { id, lag: None } => {
-                        report(format!("waiting for node {id} to start replicating"))
-                    }
-                    Step::Wait { id, lag: Some(lag) } => report(format!("node {id} lags by {lag} entries")),
+                    Step::Wait { id, .. } => report(self.describe_catch_up(group, &status, *id).await),
                     Step::Promote(id) => {
                         self.promote_member(group, *id).await?;
-                        report(format!("promoted node {id} to voter"));
+                        report(format!("promoted {} to voter", describe(&status, *id)));
                     }
                     Step::TransferLeadership => {
                         let leader = self.transfer_leader(group, 0).await?;
-                        report(format!("transferred leadership from node {old} to node {leader}"));
+                        report(format!("transferred leadership to {}", describe(&status, leader)));
                     }
                     Step::Remove => {
                         self.remove_member(group, old).await?;
-                        report(format!("removed node {old}"));
+                        report(format!("removed {}", describe(&status, old)));
                     }
                     Step::Done(_) => {}
                 }
@@ -265,6 +263,23 @@ impl Admin {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Describes how many bytes a learner has copied. Physical offsets are the same on all members.
+    async fn describe_catch_up(&self, group: &MemberGroup, leader: &GroupStatus, id: u64) -> String {
+        let query = async {
+            let address = &leader.members.iter().find(|member| member.node_id == id)?.api_address;
+            match group {
+                MemberGroup::Name => self.name_status(address).await.ok(),
+                MemberGroup::Broker(name) => self.broker_status(address, name).await.ok()?.groups.pop(),
+            }
+        };
+        let bytes = tokio::time::timeout(POLL_INTERVAL * 4, query).await.ok().flatten().map(|learner| {
+            let [copied, total] =
+                [learner.log_end, leader.log_end].map(|end| end.saturating_sub(leader.log_start));
+            format!(": {} of {} of the log", ByteSize(copied.min(total)), ByteSize(total))
+        });
+        format!("{} is catching up{}", describe(leader, id), bytes.unwrap_or_default())
     }
 
     /// Removes the new learner and fails if the replacement would end with too many witnesses. Its role is known only
@@ -382,6 +397,11 @@ impl Admin {
         };
         self.retry(no_leader, addresses, WRITE_TIMEOUT, send, classify).await
     }
+}
+
+fn describe(group: &GroupStatus, id: u64) -> String {
+    let member = group.members.iter().find(|member| member.node_id == id);
+    member.map_or_else(|| format!("node {id}"), |member| format!("{} (node {id})", member.node))
 }
 
 fn member_request(group: &MemberGroup, id: u64) -> MemberRequest {

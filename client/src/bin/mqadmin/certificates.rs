@@ -14,9 +14,11 @@ use rcgen::{
 };
 use rustls::pki_types::DnsName;
 use serde_json::json;
+use x509_parser::extensions::GeneralName;
+use x509_parser::pem::Pem;
 
 use crate::error::{CliError, CliResult};
-use crate::files::{at, create, replace, sync_dir};
+use crate::files::{at, copy, create, create_dir, replace, sync_dir};
 use crate::options::GlobalOptions;
 use crate::output;
 
@@ -111,16 +113,42 @@ pub(crate) fn default_ca(dir: &Path) -> CliResult<Pair> {
     Ok(write_ca(&CreateCa { dir: dir.to_owned(), days: CA_DAYS })?.0)
 }
 
-/// Creates a node's certificate with the default validity.
-pub(crate) fn default_certificate(
-    dir: &Path,
+/// Creates or renews a node's certificate with the default validity, and copies it and its key to the directory `tls`.
+pub(crate) fn issue_to_host(
+    pki: &Path,
     node: &str,
     hosts: Vec<String>,
     node_name: &str,
-) -> CliResult<Pair> {
-    let (dir, node, days) = (dir.to_owned(), node.to_owned(), CERTIFICATE_DAYS);
-    let arguments = CreateCertificate { dir, node, hosts, days, force: false, no_node_identity: false };
-    Ok(write_certificate(&arguments, node_name)?.0)
+    tls: &Path,
+) -> CliResult {
+    let node = self::node(node).map_err(|reason| CliError::usage(format!("node {node:?}: {reason}")))?;
+    let (dir, days) = (pki.to_owned(), CERTIFICATE_DAYS);
+    let arguments = CreateCertificate { dir, node, hosts, days, force: true, no_node_identity: false };
+    let (files, _) = write_certificate(&arguments, node_name)?;
+    if !tls.exists() {
+        create_dir(tls)?;
+    }
+    copy(&files.key, &tls.join("node.key"), PRIVATE_MODE)?;
+    copy(&files.certificate, &tls.join("node.pem"), PUBLIC_MODE)
+}
+
+/// Returns the DNS names and IP addresses of a certificate.
+pub(crate) fn read_names(path: &Path) -> CliResult<Vec<String>> {
+    let pem = read_pem(path)?;
+    let certificate = pem.parse_x509().map_err(at(path))?;
+    let name = |name: &GeneralName| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(&[a, b, c, d]) => Some(IpAddr::from([a, b, c, d]).to_string()),
+        GeneralName::IPAddress(bytes) => Some(IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_string()),
+        _ => None,
+    };
+    let extension = certificate.subject_alternative_name().map_err(at(path))?;
+    Ok(extension.iter().flat_map(|extension| &extension.value.general_names).filter_map(name).collect())
+}
+
+fn read_pem(path: &Path) -> CliResult<Pem> {
+    let text = fs::read_to_string(path).map_err(at(path))?;
+    Ok(x509_parser::pem::parse_x509_pem(text.trim_start_matches('\u{FEFF}').as_bytes()).map_err(at(path))?.1)
 }
 
 /// Returns the files and the Unix time at which the CA expires.
@@ -212,9 +240,7 @@ fn read_ca(files: &Pair) -> CliResult<(Issuer<'static, KeyPair>, u64)> {
     if !path.exists() {
         return Err(CliError::not_found(format!("{} does not exist; run createCa first", path.display())));
     }
-    let (text, key) = (fs::read_to_string(path).map_err(at(path))?, files.read_key()?);
-    let text = text.trim_start_matches('\u{FEFF}');
-    let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).map_err(at(path))?;
+    let (pem, key) = (read_pem(path)?, files.read_key()?);
     let ca = pem.parse_x509().map_err(at(path))?;
     let expires_s = u64::try_from(ca.validity().not_after.timestamp()).unwrap_or(0);
     if !ca.is_ca() {

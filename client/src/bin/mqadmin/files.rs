@@ -28,6 +28,34 @@ pub(crate) fn replace(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     fs::rename(&temporary, path).inspect_err(|_| drop(fs::remove_file(&temporary)))
 }
 
+/// Creates or replaces a file with exactly this mode.
+pub(crate) fn write(path: &Path, text: &str, mode: u32) -> CliResult {
+    replace(path, text, mode).map_err(at(path))?;
+    set_mode(path, mode)
+}
+
+pub(crate) fn copy(source: &Path, target: &Path, mode: u32) -> CliResult {
+    write(target, &fs::read_to_string(source).map_err(at(source))?, mode)
+}
+
+#[expect(clippy::disallowed_methods, reason = "the client does not depend on the store's file layer")]
+pub(crate) fn rename(source: &Path, target: &Path) -> CliResult {
+    fs::rename(source, target).map_err(at(target))
+}
+
+/// Creates a directory that must not exist and that every user can read.
+pub(crate) fn create_dir(path: &Path) -> CliResult {
+    fs::create_dir(path).map_err(at(path))?;
+    set_mode(path, 0o755)
+}
+
+/// Overrides the umask: copies keep these modes, and the servers read them as another user.
+pub(crate) fn set_mode(path: &Path, mode: u32) -> CliResult {
+    #[cfg(unix)]
+    fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode)).map_err(at(path))?;
+    Ok(())
+}
+
 /// Makes the names in a directory durable, on systems that can.
 pub(crate) fn sync_dir(dir: &Path) -> CliResult {
     if cfg!(unix) { File::open(dir).and_then(|dir| dir.sync_all()).map_err(at(dir)) } else { Ok(()) }

@@ -13,6 +13,7 @@ mod explain;
 mod feature_level;
 mod files;
 mod groups;
+mod host;
 mod import_acl;
 mod init;
 mod input;
@@ -117,6 +118,8 @@ enum Command {
     ImportAcl(import_acl::ImportAcl),
     /// Write the settings and certificates of a new cluster, one directory per host (offline)
     Init(init::Init),
+    /// Install, add, replace or rename the hosts of a cluster from `init`
+    Host(host::HostArguments),
     /// Create a certificate authority for a cluster (offline)
     #[command(name = "createCa")]
     CreateCa(certificates::CreateCa),
@@ -159,7 +162,7 @@ async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliRes
         Command::Completions(_) | Command::Dump(_) | Command::CreateCa(_) | Command::CreateCertificate(_) => {
             return Ok(options);
         }
-        Command::Init(_) => return Ok(options),
+        Command::Init(_) | Command::Host(_) => return Ok(options),
         Command::ImportAcl(import) if import.dry_run => return Ok(options),
         Command::Backup(backup) if backup.is_offline() => return Ok(options),
         _ => options.security.load()?,
@@ -217,6 +220,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::User(command) => users::run(&options, command).await,
         Command::ImportAcl(arguments) => import_acl::run(&options, &arguments).await,
         Command::Init(arguments) => init::run(&options, &arguments),
+        Command::Host(arguments) => host::run(options, arguments).await,
         Command::CreateCa(arguments) => certificates::create_ca(&options, &arguments),
         Command::CreateCertificate(arguments) => certificates::create_certificate(&options, &arguments),
         Command::Completions(completions) => {

@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::progress::Progress;
-use crate::{feature_level, output};
+use crate::{feature_level, join, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
@@ -239,24 +238,13 @@ async fn replace(options: &GlobalOptions, admin: &Admin, replace: ReplaceMember)
         Err(_) => (find(&admin.members(&group).await?, &old)?, false),
     };
     let replacement = Replacement { old, node, raft_address, within };
-    let json = options.json;
-    let progress = Progress::start(format!("replacing node {old}"));
-    let id = admin
-        .replace_member(&group, &replacement, |text| {
-            // The lag changes with every poll; the steps happen once.
-            if text.contains(" lags by ") {
-                progress.set_detail(text);
-            } else if !json {
-                progress.set_detail("");
-                output::note(text);
-            }
-        })
-        .await?;
-    drop(progress);
+    let label = format!("replacing node {old}");
+    let name = Some(join::group_name(&group)).filter(|name| !name.is_empty()).unwrap_or(&label);
+    let id = admin.replace_member(&group, &replacement, join::reporter(name)).await?;
     if absent {
         output::warning(format!("node {old} is not a member; nothing was removed"));
     }
-    if json {
+    if options.json {
         return output::json(&json!({ "old": old, "member": id }));
     }
     if absent {

@@ -15,7 +15,7 @@ const TLS_VARIABLE: &str = "MQADMIN_TLS";
 const TLS_CA_VARIABLE: &str = "MQADMIN_TLS_CA";
 
 // clap does not read the variables: it would print their values in --help, and apply them at every subcommand level.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct SecurityOptions {
     /// User name with which requests are signed [env: MQADMIN_ACCESS_KEY]
     #[arg(long, global = true, value_name = "NAME", help_heading = "Security")]
@@ -43,6 +43,14 @@ pub(crate) struct SecurityOptions {
 }
 
 impl SecurityOptions {
+    /// Acts as the node whose certificate is in `dir`, whatever the environment says.
+    pub(crate) fn of_node(dir: &Path, node_name: &str) -> CliResult<Self> {
+        let tls = Tls::ca_file(dir.join("ca.pem")).and_then(|tls| {
+            tls.node_certificate_files(dir.join("node.pem"), dir.join("node.key"), node_name)
+        });
+        Ok(Self { loaded: (None, Some(tls.map_err(CliError::usage)?)), ..Self::default() })
+    }
+
     /// Reads the files and variables. Commands create several clients, but a file may be a pipe that can be read only once.
     pub(crate) fn load(&mut self) -> CliResult {
         self.loaded = (self.read_credentials()?, self.read_tls()?);

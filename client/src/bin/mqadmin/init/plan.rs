@@ -1,5 +1,6 @@
 //! The validated layout of a new cluster.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 use mq_protocol::names::NODE_CERTIFICATE_NAME;
@@ -7,14 +8,17 @@ use mq_protocol::names::NODE_CERTIFICATE_NAME;
 use super::Init;
 use crate::certificates;
 use crate::error::{CliError, CliResult};
+use crate::host::directory::DEFAULT_CONFIG_DIR;
 use crate::options::GlobalOptions;
 
 pub(super) const CLIENT_PORT: u16 = 8081;
+pub(super) const PROBE_PORT: u16 = 8082;
 pub(super) const BROKER_API_PORT: u16 = 10911;
 pub(super) const NAME_API_PORT: u16 = 9876;
 /// RocketMQ's default.
 const DEFAULT_CLUSTER: &str = "DefaultCluster";
 const CLUSTER_BYTES_MAX: usize = 64;
+const INTERFACE_BYTES_MAX: usize = 15;
 const MEMBERS_MAX: usize = 9;
 
 #[derive(Debug)]
@@ -23,6 +27,11 @@ pub(super) struct Plan {
     /// The brokers' hosts come first.
     pub hosts: Vec<Host>,
     pub client_names: Vec<String>,
+    pub virtual_ips: Vec<IpAddr>,
+    pub interface: String,
+    pub load_balancer: Option<String>,
+    pub config_dir: String,
+    pub data_dir: String,
     pub node_name: String,
     pub timers: String,
     pub ipv6: bool,
@@ -41,20 +50,12 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) fn address(&self, port: u16) -> String {
-        if self.is_ipv6() { format!("[{}]:{port}", self.name) } else { format!("{}:{port}", self.name) }
+        address(&self.name, port)
     }
 
     /// Returns the node after which the host's certificate is named.
     pub(super) fn node(&self) -> &str {
         self.broker.as_deref().or(self.name_server.as_deref()).unwrap_or_default()
-    }
-
-    fn is_ipv6(&self) -> bool {
-        self.name.parse::<Ipv6Addr>().is_ok()
-    }
-
-    fn is_loopback(&self) -> bool {
-        self.name == "localhost" || self.name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 }
 
@@ -82,20 +83,32 @@ impl Plan {
         let plan = Self {
             cluster: cluster_name(options.cluster_name.as_deref().unwrap_or(DEFAULT_CLUSTER))?,
             client_names: arguments.client_names.clone(),
+            virtual_ips: arguments.virtual_ips.clone(),
+            interface: arguments.interface.clone().unwrap_or_else(|| "eth0".to_owned()),
+            load_balancer: arguments.load_balancer.clone(),
+            config_dir: arguments.config_dir.clone(),
+            data_dir: arguments.data_dir.clone(),
             node_name: node_name(options.security.node_name())?,
             timers: arguments.timers.clone(),
-            ipv6: arguments.ipv6 || hosts.iter().any(Host::is_ipv6),
+            ipv6: arguments.ipv6
+                || arguments.virtual_ips.iter().any(IpAddr::is_ipv6)
+                || hosts
+                    .iter()
+                    .map(|host| &host.name)
+                    .chain(&arguments.load_balancer)
+                    .any(|name| is_ipv6(name)),
             secure: !arguments.insecure,
             rocketmq_defaults: arguments.rocketmq_defaults,
             groups: arguments.groups,
             hosts,
         };
         plan.check_names()?;
+        plan.check_stable_hosts()?;
         Ok(plan)
     }
 
     fn check_names(&self) -> CliResult {
-        if let Some(host) = self.hosts.iter().find(|host| host.is_loopback() && self.hosts.len() > 1) {
+        if let Some(host) = self.hosts.iter().find(|host| is_loopback(&host.name) && self.hosts.len() > 1) {
             return Err(CliError::usage(format!(
                 "{} is a loopback address, which the other hosts cannot reach; for one machine, use `mqbroker dev`",
                 host.name
@@ -106,6 +119,7 @@ impl Plan {
             .iter()
             .map(|host| &host.name)
             .chain(&self.client_names)
+            .chain(&self.load_balancer)
             .any(|name| *name == self.node_name)
         {
             return Err(CliError::usage(format!(
@@ -117,6 +131,52 @@ impl Plan {
             return Err(CliError::usage("--node-name contradicts --insecure"));
         }
         Ok(())
+    }
+
+    fn check_stable_hosts(&self) -> CliResult {
+        let names = self.stable_hosts();
+        if names.len() > self.groups.into() {
+            return Err(CliError::usage(format!(
+                "{} virtual IPs; the limit is one per broker group, {}",
+                names.len(),
+                self.groups
+            )));
+        }
+        if !self.virtual_ips.is_empty() && self.custom_config_dir().is_some() {
+            return Err(CliError::usage(
+                "--virtual-ips needs the systemd units, which --config-dir excludes",
+            ));
+        }
+        for (index, name) in names.iter().enumerate() {
+            if names[..index].contains(name) {
+                return Err(CliError::usage(format!("virtual IP {name} is listed twice")));
+            }
+            if self.hosts.iter().any(|host| host.name == *name) {
+                return Err(CliError::usage(format!(
+                    "{name} is a host; a stable address must outlive every host"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the virtual IPs or the load balancer.
+    pub(super) fn stable_hosts(&self) -> Vec<String> {
+        self.virtual_ips.iter().map(IpAddr::to_string).chain(self.load_balancer.clone()).collect()
+    }
+
+    /// Returns the `host:port` of each broker group, if there are stable hosts.
+    pub(super) fn stable_addresses(&self) -> BTreeMap<String, String> {
+        let hosts = self.stable_hosts().into_iter().cycle();
+        self.groups().zip(hosts).map(|((group, port), host)| (group, address(&host, port))).collect()
+    }
+
+    pub(super) fn name_server_addresses(&self) -> Vec<String> {
+        self.name_servers().map(|(_, host)| host.address(NAME_API_PORT)).collect()
+    }
+
+    pub(super) fn custom_config_dir(&self) -> Option<&str> {
+        Some(self.config_dir.as_str()).filter(|dir| *dir != DEFAULT_CONFIG_DIR)
     }
 
     pub(super) fn custom_node_name(&self) -> Option<&str> {
@@ -157,13 +217,51 @@ impl Plan {
 }
 
 /// Parses the name or address of one machine.
-pub(super) fn host(text: &str) -> Result<String, String> {
+pub(crate) fn host(text: &str) -> Result<String, String> {
     let host = certificates::host(text)?;
     if host.starts_with('*') || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified() || ip.is_multicast())
     {
         return Err("expected the name or address of one machine, not a wildcard".to_owned());
     }
     Ok(host)
+}
+
+pub(super) fn virtual_ip(text: &str) -> Result<IpAddr, String> {
+    let address = host(text).ok().filter(|host| !is_loopback(host)).and_then(|host| host.parse().ok());
+    address.ok_or_else(|| {
+        "expected an IP address in the hosts' network, without a port or prefix length".to_owned()
+    })
+}
+
+pub(super) fn interface(text: &str) -> Result<String, String> {
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if !(1..=INTERFACE_BYTES_MAX).contains(&text.len()) || !text.bytes().all(is_valid) {
+        return Err(format!("expected 1 to {INTERFACE_BYTES_MAX} letters, digits, '.', '_' or '-'"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Parses a directory on the hosts. It appears in TOML, systemd units and commands.
+pub(super) fn remote_dir(text: &str) -> Result<String, String> {
+    let dir = text.trim_end_matches('/');
+    if !dir.starts_with('/')
+        || !dir.chars().all(|letter| letter.is_alphanumeric() || "/._+@-".contains(letter))
+    {
+        return Err("expected an absolute path of letters, digits and . _ + @ -".to_owned());
+    }
+    Ok(dir.to_owned())
+}
+
+pub(crate) fn address(host: &str, port: u16) -> String {
+    if is_ipv6(host) { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+fn is_ipv6(host: &str) -> bool {
+    host.parse::<Ipv6Addr>().is_ok()
+}
+
+pub(crate) fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 fn check_members(hosts: &[String]) -> CliResult {

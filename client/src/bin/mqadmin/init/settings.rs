@@ -1,6 +1,6 @@
 //! The text of `namesrv.toml` and `broker.toml`. The plan admits no value that TOML would have to escape.
 
-use super::plan::{BROKER_API_PORT, CLIENT_PORT, Host, NAME_API_PORT, Plan};
+use super::plan::{BROKER_API_PORT, CLIENT_PORT, Host, NAME_API_PORT, PROBE_PORT, Plan};
 
 const BROKER_RAFT_PORT: u16 = 10912;
 const NAME_RAFT_PORT: u16 = 9878;
@@ -25,7 +25,7 @@ pub(super) fn broker(plan: &Plan, node: &str) -> String {
         ("api", BROKER_API_PORT),
         ("raft", BROKER_RAFT_PORT),
         ("metrics", 5557),
-        ("admin", 8082),
+        ("admin", PROBE_PORT),
     ];
     let member = |(node, host): (&str, &Host)| {
         let [raft, api, client] =
@@ -33,7 +33,7 @@ pub(super) fn broker(plan: &Plan, node: &str) -> String {
         format!("  {{ node = \"{node}\", raft = \"{raft}\", api = \"{api}\", client = \"{client}\" }},\n")
     };
     let members: String = plan.brokers().map(member).collect();
-    let name_servers: Vec<_> = plan.name_servers().map(|(_, host)| host.address(NAME_API_PORT)).collect();
+    let name_servers = plan.name_server_addresses();
     let mut tables = vec![head(plan, node, "broker", &listeners)];
     tables.extend(plan.rocketmq_defaults.then(|| ROCKETMQ_DEFAULTS.to_owned()));
     tables.push(format!("[name]\nmembers = [\"{}\"]\n", name_servers.join("\", \"")));
@@ -54,7 +54,10 @@ fn listen(plan: &Plan, port: u16) -> String {
 fn head(plan: &Plan, node: &str, server: &str, listeners: &[(&str, u16)]) -> String {
     let listener = |(name, port): &(&str, u16)| format!("{name}_listen = \"{}\"\n", listen(plan, *port));
     let (cluster, listeners) = (&plan.cluster, listeners.iter().map(listener).collect::<String>());
-    format!("cluster = \"{cluster}\"\nnode = \"{node}\"\ndata = \"/var/lib/raftmq/{server}\"\n\n{listeners}")
+    format!(
+        "cluster = \"{cluster}\"\nnode = \"{node}\"\ndata = \"{}/{server}\"\n\n{listeners}",
+        plan.data_dir
+    )
 }
 
 fn tail(plan: &Plan) -> String {
@@ -62,12 +65,13 @@ fn tail(plan: &Plan) -> String {
     if !plan.secure {
         return timers;
     }
-    let files = "certificate = \"/etc/raftmq/tls/node.pem\"\nkey = \"/etc/raftmq/tls/node.key\"\n";
+    let dir = &plan.config_dir;
+    let files = format!("certificate = \"{dir}/tls/node.pem\"\nkey = \"{dir}/tls/node.key\"\n");
     let name = plan.custom_node_name().map(|name| format!("name = \"{name}\"\n")).unwrap_or_default();
     [
         timers,
         format!("[tls]\nmode = \"required\"\n{files}"),
-        format!("[node_tls]\nmode = \"required\"\nca = \"/etc/raftmq/tls/ca.pem\"\n{files}{name}"),
+        format!("[node_tls]\nmode = \"required\"\nca = \"{dir}/tls/ca.pem\"\n{files}{name}"),
         "[auth]\nmode = \"required\"\n".to_owned(),
     ]
     .join("\n")

@@ -1,29 +1,11 @@
 #!/usr/bin/env bash
-# The steps of the test. run.sh starts it in new namespaces, with WORK and VENV set.
+# Follows the manual from the package to a secure cluster, through a lost majority to a replaced host.
 set -euo pipefail
-# shellcheck source=tests/hosts/machines.sh
-. "$(dirname "${BASH_SOURCE[0]}")/machines.sh"
-
-fail() { echo "error: $*" >&2; exit 1; }
-step() { printf '\n==== %3d s  %s\n' $SECONDS "$*"; }
-
-# follow PAGE HEADING: runs the `sh` blocks of that section of docs/operations/PAGE.md in this shell
-follow() {
-  step "$1.md: $2"
-  awk -v heading="$2" '
-    /^```/ { fenced = !fenced; run = fenced && level && $0 == "```sh"; next }
-    !fenced && /^#+ / { if (length($1) <= level) exit; if (substr($0, length($1) + 2) == heading) level = length($1) }
-    run' "$HERE/../../docs/operations/$1.md" >"$WORK/section.sh"
-  [ -s "$WORK/section.sh" ] || fail "$1.md has no commands under '$2'"
-  # shellcheck source=/dev/null
-  . "$WORK/section.sh"
-}
+# shellcheck source=tests/hosts/steps.sh
+. "$(dirname "${BASH_SOURCE[0]}")/steps.sh"
 
 # The official client, for the manual's `python3 FILE`.
 python3() { "$VENV/bin/python" -B "$HERE/../compat/python/loopback.py" "$@"; }
-
-# expect WHAT EXPECTED ACTUAL
-expect() { [ "$2" = "$3" ] || fail "$1: expected '$2', got '$3'"; }
 
 # expect_probe HOST:PORT STATUS TEXT
 expect_probe() {
@@ -93,12 +75,34 @@ check_messages() {
   for host in h1 h2; do await_probe $host:8082; await_probe $host:9879; done
 }
 
+replace_lost_host() {
+  start_load init.txt
+  step "h3 loses power while it has a virtual IP and leads a group"
+  until ssh h3 ip address | grep -q "$NETWORK.103/"; do sleep 0.5; done
+  until mqadmin transferLeader --brokerName broker-a --member b3; do sleep 0.5; done
+  check_load "before the loss"
+  cut_power h3
+  check_load "loss of h3" 4000 10000
+  follow membership "Replace a host"
+  expect_members 1 2 4
+  ssh h1 grep -q h4:9876 /etc/raftmq/broker.toml
+  check_load "replacement of h3" 4000 10000
+  stop_load
+  mqadmin verify
+}
+
 create_machines
+if [ -d "$OLD_GLIBC" ]; then ssh h1 cp -a "$OLD_GLIBC" /usr/old-glibc; else echo "missing  hosts: no old glibc in $OLD_GLIBC"; fi
 follow deploy Install
-follow deploy Configure
-# The hosts share this machine with other tests.
-sed -i 's/^profile = "lan"$/profile = "test"/' raftmq-cluster/hosts/*/*.toml
+follow deploy Configure >init.txt
+cat init.txt
+if [ "$MQ_SPEED_BOUNDS" != 1 ]; then
+  # The hosts share this machine with other tests.
+  sed -i 's/^profile = "lan"$/profile = "test"/' raftmq-cluster/hosts/*/*.toml
+  sed -i 's/advert_int .*/advert_int 1/; s/preempt_delay .*/preempt_delay 1/; s/interval .*/interval 3/' raftmq-cluster/hosts/*/keepalived.conf
+fi
 follow deploy Start
+[ ! -d "$OLD_GLIBC" ] || grep -q old-glibc/libc "/proc/$(</run/units/h1-raftmq-broker)/maps" || fail "h1 does not use the old glibc"
 check_security
 follow deploy "Send messages" >received
 cat received
@@ -110,4 +114,5 @@ follow deploy "Rolling restart"
 lose_disks
 follow recovery "Lost majority"
 check_messages
+replace_lost_host
 step "done"

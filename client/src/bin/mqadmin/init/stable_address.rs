@@ -1,0 +1,130 @@
+//! The configurations of keepalived and HAProxy.
+
+use std::net::IpAddr;
+
+use super::plan::{CLIENT_PORT, PROBE_PORT, Plan, address};
+
+/// Returns the `keepalived.conf` of the broker at this position in the member list. It names no host, so a replacement
+/// takes it over unchanged.
+pub(super) fn keepalived(plan: &Plan, position: usize) -> String {
+    let script = |name: &str, path: &str, interval: u8, fall: u8| {
+        format!(
+            "vrrp_script {name} {{\n  script \"/usr/bin/curl -q -sf -o /dev/null --noproxy 127.0.0.1 http://127.0.0.1:{PROBE_PORT}/{path}\"\n  \
+             interval {interval}\n  fall {fall}\n  init_fail\n}}\n"
+        )
+    };
+    let mut sections = vec![
+        "global_defs {\n  vrrp_version 3\n  script_user raftmq\n  enable_script_security\n  \
+         # Corrects the neighbours' ARP caches after a partition.\n  vrrp_garp_master_refresh 5\n}\n"
+            .to_owned(),
+        script("live", "livez", 1, 2),
+    ];
+    let (brokers, interface) = (plan.brokers().count(), &plan.interface);
+    for (index, (ip, id)) in plan.virtual_ips.iter().zip(router_ids(&plan.virtual_ips)).enumerate() {
+        let groups: Vec<_> = plan.groups().skip(index).step_by(plan.virtual_ips.len()).collect();
+        let query = if let [(group, _)] = &groups[..] { format!("group={group}") } else { "any".to_owned() };
+        let priority = 250 - 20 * ((position + brokers - index % brokers) % brokers);
+        // A deprecated IPv6 address is never the source of the host's own connections.
+        let flags = if ip.is_ipv6() { " preferred_lft 0" } else { "" };
+        sections.push(format!(
+            "# The check outlasts an election.\n{}
+vrrp_instance raftmq_{id} {{
+  interface {interface}
+  # Must be unique in the network segment.
+  virtual_router_id {id}
+  state BACKUP
+  priority {priority}
+  advert_int 0.25
+  # A returning host catches up before it takes its address back.
+  preempt_delay 30
+  virtual_ipaddress {{
+    {ip}{flags}
+  }}
+  track_script {{
+    live
+    ready_{id}
+  }}
+}}\n",
+            script(&format!("ready_{id}"), &format!("readyz?{query}"), 2, 4)
+        ));
+    }
+    sections.join("\n")
+}
+
+/// Derives distinct ids from the addresses' last bytes, so that clusters in one segment rarely share one.
+fn router_ids(addresses: &[IpAddr]) -> Vec<u8> {
+    let mut ids = Vec::new();
+    for address in addresses {
+        let last = match address {
+            IpAddr::V4(address) => address.octets()[3],
+            IpAddr::V6(address) => address.octets()[15],
+        };
+        ids.extend((last.max(1)..=u8::MAX).chain(1..last).find(|id| !ids.contains(id)));
+    }
+    ids
+}
+
+pub(super) fn haproxy(plan: &Plan) -> String {
+    let mut text = format!(
+        "# Run it on at least two machines that share the load balancer's address.
+defaults
+  mode tcp
+  balance leastconn
+  timeout connect 500ms
+  timeout client 150s
+  timeout server 150s
+  retries 3
+  option redispatch 1
+  # Closing the connections to a lost host makes clients reconnect at once.
+  default-server check port {PROBE_PORT} inter 500ms fastinter 300ms fall 3 rise 2 on-marked-down shutdown-sessions init-addr libc,none\n"
+    );
+    let groups = plan.groups().map(|(name, port)| (format!("group={name}"), name, port));
+    for (query, name, port) in groups.chain([("any".to_owned(), "grpc".to_owned(), CLIENT_PORT)]) {
+        let bind = if plan.ipv6 { format!(":::{port} v4v6") } else { format!(":{port}") };
+        text += &format!("\nlisten {name}\n  bind {bind}\n  option httpchk GET /readyz?{query}\n");
+        text.extend(
+            plan.brokers().map(|(_, host)| format!("  server {} {}\n", host.name, host.address(port))),
+        );
+    }
+    text
+}
+
+/// Adds `new` to every backend of a `haproxy.cfg` that has `old`, and removes `old` unless `keep` is set.
+pub(crate) fn replace_backend(text: &str, old: &str, new: &str, keep: bool) -> String {
+    let servers = |line: &str, host: &str| line.split_whitespace().take(2).eq(["server", host]);
+    let is_added = text.lines().any(|line| servers(line, new));
+    let mut result = String::new();
+    for line in text.split_inclusive('\n') {
+        if keep || !servers(line, old) {
+            result += line;
+        }
+        let mut words = line.split_whitespace().skip(2);
+        let port = words.next().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+        if let Some(port) = port.filter(|_| servers(line, old) && !is_added) {
+            let options: String = words.map(|word| format!(" {word}")).collect();
+            result += &format!("  server {new} {}{options}\n", address(new, port));
+        }
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn router_ids_are_valid_and_distinct() {
+        let addresses =
+            ["192.0.2.255", "fd00::ff", "fd00::100", "192.0.2.7"].map(|ip| ip.parse().expect("valid"));
+        assert_eq!(router_ids(&addresses), [255, 1, 2, 7]);
+    }
+
+    #[test]
+    fn a_backend_is_replaced_or_added_once() {
+        let text = "listen a\n  server h1 h1:1 weight 2\n  server h11 h11:1\n";
+        let added = replace_backend(text, "h1", "h4", true);
+        assert_eq!(added, text.replace("2\n", "2\n  server h4 h4:1 weight 2\n"));
+        assert_eq!(replace_backend(&added, "h1", "h4", true), added);
+        assert_eq!(replace_backend(text, "h1", "h4", false), text.replace("h1 h1:", "h4 h4:"));
+    }
+}

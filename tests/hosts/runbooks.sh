@@ -1,0 +1,69 @@
+#!/usr/bin/env bash
+# Follows the other procedures of Membership, and checks what `mqadmin host` rejects.
+set -euo pipefail
+# shellcheck source=tests/hosts/steps.sh
+. "$(dirname "${BASH_SOURCE[0]}")/steps.sh"
+
+# rejected TEXT COMMAND...
+rejected() {
+  local output
+  if output=$("${@:2}" 2>&1); then fail "'${*:2}' succeeded"; fi
+  [[ $output == *"$1"* ]] || fail "'${*:2}': expected '$1' in: $output"
+}
+
+check_virtual_ip_guards() {
+  step "mistaken virtual IPs are rejected"
+  mqadmin init h1 h2 h3 --dir own --virtual-ips $NETWORK.1 >/dev/null
+  rejected "use --package" mqadmin host install --dir own
+  rejected "is an address of this host" mqadmin host install --dir own --package raftmq_*.deb
+  mqadmin init h1 h2 h3 --dir typo --virtual-ips $NETWORK.101 --interface eth9 >/dev/null
+  rejected "no interface eth9" mqadmin host install --dir typo
+  sed -i 's/eth9/eth0/; s/advert_int/advert/' typo/hosts/h1/keepalived.conf
+  rejected "keepalived.conf is invalid" mqadmin host install --dir typo
+  ssh h1 test ! -e /etc/raftmq/broker.toml
+}
+
+check_overwrite_guards() {
+  step "no installation replaces another member, another cluster's files or local changes"
+  mqadmin init --cluster prod h1 h2 h3 --dir other >/dev/null
+  rejected "ca.pem differs" mqadmin host install --dir other
+  ln -s h1 /run/hosts/alias
+  rejected "configured as n1, not n4" mqadmin host prepare alias --like h2
+  rejected "alias is prepared already" mqadmin host prepare h4 --like h2
+  rm -r raftmq-cluster/hosts/alias
+  ssh h1 "echo '# local' >>/etc/raftmq/broker.toml"
+  rejected "-# local" mqadmin host install
+  mqadmin host install --overwrite
+  ssh h1 grep -q local /etc/raftmq/broker.toml.old
+}
+
+create_machines
+follow deploy Install
+check_virtual_ip_guards
+mqadmin init --cluster prod h1 h2 h3 --data-dir /var/mq --timers test >/dev/null
+follow deploy Start
+ssh h1 grep -q /var/mq/broker /etc/systemd/system/raftmq-broker.service.d/data.conf
+check_overwrite_guards
+# As in a directory of release 0.1.1.
+rm raftmq-cluster/cluster.json
+mqadmin topic create --topic orders
+seq 300 | mqadmin send --topic orders
+follow membership "List the members"
+follow membership "Transfer leadership"
+
+ssh h3 'systemctl kill raftmq-broker raftmq-namesrv && find /var/mq -mindepth 2 -delete'
+follow membership "Replace a lost data directory"
+expect_members 1 2 3
+rename_host h2 h2.example.net
+follow membership "Rename a host"
+expect_members 1 2 3
+follow membership "Replace a host"
+ssh h3 systemctl disable --now raftmq-namesrv raftmq-broker
+expect_members 1 2 4
+follow membership "Add a host"
+expect_members 1 2 4 5
+follow membership "Remove a host"
+expect_members 1 2 4
+diff <(seq 300) <(mqadmin receive --topic orders --group billing --max 300 --wait 30s | sort -n) || fail "messages are lost or duplicated"
+mqadmin verify
+step "done"
