@@ -24,9 +24,10 @@ build_tarball() {
 
 # depends ROOT: prints the packages that provide the system libraries, with the versions that the symbols need
 depends() {
-  # dpkg-shlibdeps expects the layout of a source package.
+  # dpkg-shlibdeps expects the layout of a source package. For glibc it assumes that the programs were linked against this machine's.
   touch "$work/debian/control"
-  (cd "$work" && dpkg-shlibdeps -O --warnings=0 "$1"/usr/bin/* -l"$1/usr/lib/raftmq") | sed 's/^shlibs:Depends=//'
+  (cd "$work" && dpkg-shlibdeps -O --warnings=0 "$1"/usr/bin/* -l"$1/usr/lib/raftmq") |
+    sed -E "s/^shlibs:Depends=//; s/libc6 \([^)]*\)/libc6 (>= $glibc)/"
 }
 
 # install_into ROOT

@@ -42,7 +42,9 @@ check_virtual_ips() {
   done
   # Version 1 has no such test.
   if keepalived --help 2>&1 | grep -q config-test; then
-    keepalived --config-test --use-file "$1" || fail "keepalived.conf is invalid"
+    # The test of version 2.2.7 kills itself when it changes the user.
+    sed 's/script_user .*/script_user root/' "$1" >"$1.test"
+    keepalived --config-test --use-file "$1.test" || fail "keepalived.conf is invalid"
   fi
 }
 
