@@ -118,6 +118,10 @@ fn a_prepared_host_gets_valid_settings_with_the_edits_of_its_predecessor() {
         let mut check = command(bin_dir().join(format!("mq{server}")), "config check -c");
         check.arg(new.join(format!("{server}.toml"))).run();
     }
+    let key = read(new.join("tls/node.key"));
+    std::fs::remove_dir_all(&new).expect("cancel");
+    host("prepare h5 --like h3 --no-ssh").run();
+    assert_ne!(read(dir.join("hosts/h5/tls/node.key")), key);
 }
 
 fn restartz(cluster: &Cluster, node: &str) -> String {

@@ -85,7 +85,8 @@ replace_lost_host() {
   check_load "loss of h3" 4000 10000
   follow membership "Replace a host"
   expect_members 1 2 4
-  ssh h1 grep -q h4:9876 /etc/raftmq/broker.toml
+  for host in h1 h2 h4; do ssh $host grep -q h4:9876 /etc/raftmq/broker.toml; done
+  ssh h4 openssl x509 -in /etc/raftmq/tls/node.pem -noout -ext subjectAltName | grep "$NETWORK.103"
   check_load "replacement of h3" 4000 10000
   stop_load
   mqadmin verify

@@ -13,13 +13,13 @@ rejected() {
 
 check_virtual_ip_guards() {
   step "mistaken virtual IPs are rejected"
-  mqadmin init h1 h2 h3 --dir own --virtual-ips $NETWORK.1 >/dev/null
+  mqadmin init h1 h2 h3 --dir own --virtual-ips $NETWORK.1,$NETWORK.2,$NETWORK.3 >/dev/null
   rejected "use --package" mqadmin host install --dir own
   rejected "is an address of this host" mqadmin host install --dir own --package raftmq_*.deb
   mqadmin init h1 h2 h3 --dir typo --virtual-ips $NETWORK.101 --interface eth9 >/dev/null
-  rejected "no interface eth9" mqadmin host install --dir typo
+  rejected "no interface eth9" mqadmin host install h1 --dir typo
   sed -i 's/eth9/eth0/; s/advert_int/advert/' typo/hosts/h1/keepalived.conf
-  rejected "keepalived.conf is invalid" mqadmin host install --dir typo
+  rejected "Unknown keyword 'advert'" mqadmin host install h1 --dir typo
   ssh h1 test ! -e /etc/raftmq/broker.toml
 }
 
@@ -35,6 +35,10 @@ check_overwrite_guards() {
   rejected "-# local" mqadmin host install
   mqadmin host install --overwrite
   ssh h1 grep -q local /etc/raftmq/broker.toml.old
+  sed -i '1i colour = 1' raftmq-cluster/hosts/h1/broker.toml
+  rejected "broker.toml is invalid" mqadmin host install
+  if ssh h1 grep colour /etc/raftmq/broker.toml; then fail "invalid settings were installed"; fi
+  sed -i 1d raftmq-cluster/hosts/h1/broker.toml
 }
 
 create_machines
@@ -46,6 +50,8 @@ ssh h1 grep -q /var/mq/broker /etc/systemd/system/raftmq-broker.service.d/data.c
 check_overwrite_guards
 # As in a directory of release 0.1.1.
 rm raftmq-cluster/cluster.json
+for host in h1 h2 h3; do ssh $host rm /etc/raftmq/.installed; done
+mqadmin host install
 mqadmin topic create --topic orders
 seq 300 | mqadmin send --topic orders
 follow membership "List the members"
@@ -55,6 +61,8 @@ ssh h3 'systemctl kill raftmq-broker raftmq-namesrv && find /var/mq -mindepth 2 
 follow membership "Replace a lost data directory"
 expect_members 1 2 3
 rename_host h2 h2.example.net
+# The other members notice that the old name is gone.
+sleep 10
 follow membership "Rename a host"
 expect_members 1 2 3
 follow membership "Replace a host"

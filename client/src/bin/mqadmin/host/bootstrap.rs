@@ -108,5 +108,10 @@ async fn check_health(admin: &Admin, directory: &Directory) -> CliResult {
 /// Routes with an unreachable address would cut off every remoting client.
 async fn connect(address: &str) -> CliResult {
     let result = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    result.map_err(|_| CliError::unavailable("no response"))?.map(drop).map_err(CliError::unavailable)
+    let stream = result.map_err(|_| CliError::unavailable("no response"))?.map_err(CliError::unavailable)?;
+    // A broker waits for a request, whereas a load balancer without a backend closes the connection.
+    match tokio::time::timeout(RETRY_INTERVAL, stream.peek(&mut [0])).await {
+        Ok(_) => Err(CliError::unavailable("the connection does not reach a broker")),
+        Err(_) => Ok(()),
+    }
 }

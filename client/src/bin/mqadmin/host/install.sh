@@ -56,6 +56,15 @@ check_node() {
     fail "this machine is configured as $found, not $2; if $found has left its cluster, stop it and delete its data and $PWD/$1.toml"
 }
 
+# check_settings SERVER DATA_DIR: checks the staged files, so that a mistake never replaces working ones
+check_settings() {
+  case $2 in /root/* | /tmp/* | /var/tmp/*) fail "the service cannot see $2; choose a data directory outside /root, /tmp and /var/tmp" ;; esac
+  mkdir -p "$new/check"
+  cp "$new/$1.toml" "$new/check"
+  for file in $files; do sed -i "s|$PWD/$file|$new/$file|" "$new/check/$1.toml"; done
+  report=$("mq$1" config check -c "$new/check/$1.toml" 2>&1) || fail "hosts/$host/$1.toml is invalid: $report"
+}
+
 # install_files OVERWRITE
 install_files() {
   for file in $files; do
@@ -76,8 +85,8 @@ install_files() {
   sha256sum $files >.installed
 }
 
-# configure SERVER DATA_DIR
-configure() {
+# allow_data_dir SERVER DATA_DIR
+allow_data_dir() {
   if [ "$2" != "/var/lib/raftmq/$1" ]; then
     [ -d "$2" ] || install -d -m 750 -o raftmq -g raftmq "$2"
     mkdir -p "/etc/systemd/system/raftmq-$1.service.d"
@@ -87,7 +96,6 @@ configure() {
     } >"/etc/systemd/system/raftmq-$1.service.d/data.conf"
     systemctl daemon-reload
   fi
-  report=$("mq$1" config check -c "$PWD/$1.toml" 2>&1) || fail "$report"
 }
 
 # stop_when_safe SERVER PROBE_ADDRESS

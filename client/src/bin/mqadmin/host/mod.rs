@@ -69,7 +69,7 @@ pub(crate) async fn run(options: GlobalOptions, arguments: HostArguments) -> Cli
             if !named.is_empty() {
                 hosts = named;
             }
-            installer.install(&directory, &hosts).await?;
+            installer.install(&directory, &hosts, false).await?;
             if bootstraps {
                 bootstrap::run(&options, directory, bootstrap::DEFAULT_TIME_LIMIT).await?
             } else {

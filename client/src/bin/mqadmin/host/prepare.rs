@@ -37,6 +37,7 @@ pub(super) struct Prepare {
 impl Prepare {
     pub(super) async fn run(self, directory: Directory) -> CliResult<String> {
         let Self { host, replaces, renames, like, no_ssh, installer } = self;
+        let restart = renames.is_some();
         let change = replaces.map(Pending::Replaces).or(renames.map(Pending::Renames));
         let change = change.unwrap_or(Pending::Like(like.unwrap_or_default()));
         let swap = |host: &str| directory::command(&directory.path, &format!("swap {host}"));
@@ -62,7 +63,7 @@ impl Prepare {
                 swap(&host)
             ));
         }
-        installer.install(&updated, std::slice::from_ref(&host)).await?;
+        installer.install(&updated, std::slice::from_ref(&host), restart).await?;
         Ok(format!("{host} is prepared. Next: {}", swap(&host)))
     }
 }
@@ -113,6 +114,11 @@ fn write(directory: &Directory, name: &str, change: &Pending) -> CliResult {
         names.retain(|other| *other != source.name || matches!(change, Pending::Renames(_)));
         names.push(name.to_owned());
         let (pki, tls) = (directory.path.join("pki"), staging.join("tls"));
+        // A removed host may have had the same node name.
+        let key = pki.join(format!("{}.key", node(source.main())));
+        if !matches!(change, Pending::Renames(_)) && key.exists() {
+            fs::remove_file(&key).map_err(at(&key))?;
+        }
         certificates::issue_to_host(&pki, &node(source.main()), names, node_name, &tls)?;
         // While the CA is being replaced, hosts trust two.
         files::write(&tls.join("ca.pem"), &directory::read(&source.path.join("tls/ca.pem"))?, PUBLIC_MODE)?;

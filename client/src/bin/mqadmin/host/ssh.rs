@@ -37,29 +37,41 @@ pub(super) struct Installer {
 }
 
 impl Installer {
-    /// Installs the hosts' files and starts their servers.
-    pub(super) async fn install(&self, directory: &Directory, names: &[String]) -> CliResult {
+    /// Installs the hosts' files and starts their servers. A host that fails does not hold up the others.
+    pub(super) async fn install(&self, directory: &Directory, names: &[String], restart: bool) -> CliResult {
         let script = |name: &String| {
             let host = directory.host(name)?;
-            Ok(copy_script(directory, host, self.overwrite)? + &start_script(host))
+            Ok(copy_script(directory, host, self.overwrite)? + &start_script(host, restart))
         };
+        let mut result = Ok(());
         for (name, script) in names.iter().zip(names.iter().map(script).collect::<CliResult<Vec<_>>>()?) {
-            if let Some((path, command)) = &self.package {
-                output::note(format!("{name}: installing {}", path.display()));
-                run(name, command, tokio::fs::File::open(path).await.map_err(at(path))?).await?;
-            }
-            run_script(name, &script).await?;
+            result = combine(result, self.install_on(name, &script).await);
         }
-        Ok(())
+        result
+    }
+
+    async fn install_on(&self, host: &str, script: &str) -> CliResult {
+        if let Some((path, command)) = &self.package {
+            output::note(format!("{host}: installing {}", path.display()));
+            run(host, command, tokio::fs::File::open(path).await.map_err(at(path))?).await?;
+        }
+        run_script(host, script).await
     }
 
     /// Updates the files of every broker's host, and starts nothing.
     pub(super) async fn copy_settings(directory: &Directory) -> CliResult {
         let mut result = Ok(());
         for host in directory.members().filter(|host| host.server(Role::Broker).is_some()) {
-            result = result.and(run_script(&host.name, &copy_script(directory, host, false)?).await);
+            result = combine(result, run_script(&host.name, &copy_script(directory, host, false)?).await);
         }
         result
+    }
+}
+
+fn combine(first: CliResult, second: CliResult) -> CliResult {
+    match (first, second) {
+        (Err(first), Err(second)) => Err(first.with_note(&second.to_string())),
+        (first, second) => first.and(second),
     }
 }
 
@@ -92,16 +104,17 @@ fn copy_script(directory: &Directory, host: &Host, overwrite: bool) -> CliResult
     for server in &host.servers {
         let is_renamed = matches!(host.pending, Some(Pending::Renames(_)));
         script += &format!("check_node {} {} {is_renamed}\n", server.role.name(), quote(server.node()));
+        script += &format!("check_settings {} {}\n", server.role.name(), quote(server.data()));
     }
     Ok(script + &format!("install_files {overwrite}\n"))
 }
 
-fn start_script(host: &Host) -> String {
+fn start_script(host: &Host, restart: bool) -> String {
     let mut script = String::new();
     for server in &host.servers {
         let name = server.role.name();
-        script += &format!("configure {name} {}\n", quote(server.data()));
-        if matches!(host.pending, Some(Pending::Renames(_))) {
+        script += &format!("allow_data_dir {name} {}\n", quote(server.data()));
+        if restart {
             script += &format!("stop_when_safe {name} {}\n", quote(&server.probe_address()));
         }
         script += &format!("start {name}\n");

@@ -65,18 +65,20 @@ fn router_ids(addresses: &[IpAddr]) -> Vec<u8> {
 }
 
 pub(super) fn haproxy(plan: &Plan) -> String {
+    let interval_ms = if plan.timers == "lan" { 500 } else { 1_500 };
     let mut text = format!(
         "# Run it on at least two machines that share the load balancer's address.
 defaults
   mode tcp
   balance leastconn
-  timeout connect 500ms
+  timeout connect {interval_ms}ms
+  timeout check 1s
   timeout client 150s
   timeout server 150s
   retries 3
   option redispatch 1
   # Closing the connections to a lost host makes clients reconnect at once.
-  default-server check port {PROBE_PORT} inter 500ms fastinter 300ms fall 3 rise 2 on-marked-down shutdown-sessions init-addr libc,none\n"
+  default-server check port {PROBE_PORT} inter {interval_ms}ms fastinter 200ms fall 3 rise 2 on-marked-down shutdown-sessions init-addr libc,none\n"
     );
     let groups = plan.groups().map(|(name, port)| (format!("group={name}"), name, port));
     for (query, name, port) in groups.chain([("any".to_owned(), "grpc".to_owned(), CLIENT_PORT)]) {
