@@ -222,7 +222,15 @@ impl GroupStatusView {
     #[must_use]
     pub fn into_wire(self) -> wire::GroupStatus {
         let index = |index: Option<LogIndex>| index.map_or(0, |index| index.0);
+        let snapshots = self.transfers.iter().filter(|transfer| !transfer.incoming).map(|transfer| {
+            wire::SnapshotProgress {
+                node_id: transfer.peer,
+                copied_bytes: transfer.done,
+                total_bytes: transfer.of,
+            }
+        });
         wire::GroupStatus {
+            snapshots: snapshots.collect(),
             members: self.members.iter().map(MemberView::to_wire).collect(),
             group: self.group,
             group_uuid: self.group_uuid,

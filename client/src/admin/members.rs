@@ -267,6 +267,10 @@ impl Admin {
 
     /// Describes how many bytes a learner has copied. Physical offsets are the same on all members.
     async fn describe_catch_up(&self, group: &MemberGroup, leader: &GroupStatus, id: u64) -> String {
+        if let Some(snapshot) = leader.snapshots.iter().find(|snapshot| snapshot.node_id == id) {
+            let [copied, total] = [snapshot.copied_bytes, snapshot.total_bytes].map(ByteSize);
+            return format!("{} is catching up: {copied} of {total} of a snapshot", describe(leader, id));
+        }
         let query = async {
             let address = &leader.members.iter().find(|member| member.node_id == id)?.api_address;
             match group {
