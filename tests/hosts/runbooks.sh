@@ -41,10 +41,27 @@ check_overwrite_guards() {
   sed -i 1d raftmq-cluster/hosts/h1/broker.toml
 }
 
+# A new member of broker-a then needs a snapshot, which takes long enough for a progress report.
+purge_log() {
+  step "retention purges the log of broker-a"
+  mqadmin topic create --topic bulk --broker-group broker-a
+  until mqadmin status --json | jq -e 'all(.broker_groups[0].members[]; .log_start > 0)'; do
+    head -c 4M /dev/urandom | base64 --wrap 100000 | mqadmin send --topic bulk
+    sleep 1
+  done
+}
+
 create_machines
 follow deploy Install
 check_virtual_ip_guards
 mqadmin init --cluster prod h1 h2 h3 --data-dir /var/mq --timers test >/dev/null
+tee -a raftmq-cluster/hosts/*/broker.toml <<EOF
+[log]
+segment_size = $((16 << 20))
+snapshot_bytes_per_second = $((3 << 20))
+[retention]
+log_bytes_max = $((48 << 20))
+EOF
 follow deploy Start
 ssh h1 grep -q /var/mq/broker /etc/systemd/system/raftmq-broker.service.d/data.conf
 check_overwrite_guards
@@ -52,6 +69,7 @@ check_overwrite_guards
 rm raftmq-cluster/cluster.json
 for host in h1 h2 h3; do ssh $host rm /etc/raftmq/.installed; done
 mqadmin host install
+purge_log
 mqadmin topic create --topic orders
 seq 300 | mqadmin send --topic orders
 follow membership "List the members"
@@ -65,7 +83,8 @@ rename_host h2 h2.example.net
 sleep 10
 follow membership "Rename a host"
 expect_members 1 2 3
-follow membership "Replace a host"
+follow membership "Replace a host" 2>"$WORK/replace.log"
+grep 'broker-a: .*b4 .* of .*MiB of a snapshot' "$WORK/replace.log" || fail "the replacement showed no progress in bytes"
 ssh h3 systemctl disable --now raftmq-namesrv raftmq-broker
 expect_members 1 2 4
 follow membership "Add a host"

@@ -8,7 +8,7 @@ bin=$(realpath "$1") here=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
 top=$(realpath "$here/../..")
 # shellcheck source=deploy/build-env.sh
 . "$top/deploy/build-env.sh"
-readonly CONTROL_PLANE=$RAFTMQ_CACHE/control-plane LAST_KUSTOMIZE_COMMIT=2e56c79a
+readonly CONTROL_PLANE=$RAFTMQ_CACHE/control-plane LAST_KUSTOMIZE_COMMIT=b4e6418f
 if [ -z "${RAFTMQ_SANDBOX:-}" ]; then
   bash "$top/tests/package/install-tools.sh"
   bash "$top/deploy/conda/install.sh" "$here/control-plane.lock" "$CONTROL_PLANE"
