@@ -101,7 +101,10 @@ async fn check_health(admin: &Admin, directory: &Directory) -> CliResult {
             return Err(CliError::unavailable(format!("{name} has not registered")));
         }
     }
-    let problems = status.problems();
+    let mut problems = status.problems();
+    for report in admin.node_statuses(&status).await.into_values() {
+        problems.extend(report.failures.iter().map(|text| format!("{}: {text}", report.node)));
+    }
     if problems.is_empty() { Ok(()) } else { Err(CliError::unavailable(problems.join("; "))) }
 }
 
