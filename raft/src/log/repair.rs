@@ -232,7 +232,8 @@ async fn chunks(cx: &Context, member: &Peer, range: &CorruptRange) -> Result<Vec
     while next < end {
         let Some(run) = frames(cx, member, next, end).await? else { break };
         let start = LogOffset(run.start);
-        if run.next > begin.0.0.saturating_add(max_len) && start > begin.0 {
+        // A chunk needs a frame, and a range can begin with the long gap after a segment that was sealed early.
+        if run.next > begin.0.0.saturating_add(max_len) && next > begin.0 {
             chunks.push(chunk(begin, start, chain));
             begin = (start, chain);
         }

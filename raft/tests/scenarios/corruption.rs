@@ -254,6 +254,29 @@ async fn large_corrupt_range_is_repaired_in_chunks() {
     cluster.stop().await;
 }
 
+/// The range begins where the previous segment's frames end, with a gap that is longer than a chunk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corruption_after_an_early_seal_is_repaired() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut options = Options { segment_size: 64 << 10, ..Options::steady() };
+    options.limits.repair_bytes = 16 << 10;
+    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("starts");
+    let (leader, term) = cluster.leader().await;
+    let items = vec![mq_store::EncodedItem::new(1, 0, 1, &[b"seal"])];
+    cluster.group(leader).propose_in_new_segment(term, items, soon()).await.expect("seals");
+    let last = fill(&cluster, "after the seal", 5).await;
+    cluster.applied(last).await;
+    let follower = leader % 3 + 1;
+    cluster.kill(follower).await;
+    let path = cluster.member(follower).config.dir.join("commitlog").join(format!("{:020}", 64 << 10));
+    let file = std::fs::OpenOptions::new().write(true).open(path).expect("the second segment");
+    file.write_all_at(&[0xA5; 72], 0).expect("written");
+    let start = tokio::time::timeout(mq_timing::DEADLINE, cluster.start(follower));
+    start.await.expect("the repair finishes").expect("starts after repair");
+    assert_converged(&cluster).await;
+    cluster.stop().await;
+}
+
 /// A flipped bit in the last batch, or an older copy of the newest segment, loses entries that the member has
 /// acknowledged to the current leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
