@@ -265,7 +265,7 @@ async fn frames(
     };
     let mut bulk = peer.bulk();
     let rpc = bulk.fetch_frames(request);
-    let response =
+    let mut response =
         cx.endpoint.request(member.id, FETCH_TIMEOUT, rpc, |response| response.header.as_ref()).await?;
     if response.start >= end.0 {
         return Ok(None);
@@ -276,6 +276,12 @@ async fn frames(
             "invalid response for offset {next}: {} bytes from {start} to {stop}",
             response.frames.len()
         ));
+    }
+    // After the unused tail of a segment, `max_bytes` reaches past `end`.
+    if response.start > next.0 && response.next > end.0 {
+        let len = usize::try_from(end.0 - response.start).unwrap_or(usize::MAX);
+        response.frames.truncate(len);
+        response.next = end.0;
     }
     Ok(Some(response))
 }
