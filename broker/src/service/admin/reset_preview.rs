@@ -1,7 +1,7 @@
 //! Computes what a reset of a consumer group's offsets would do in every broker group.
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use mq_protocol::cluster::{GetConsumerProgressRequest, QueueOffsetsRequest, ResetOffsetRequest};
+use mq_protocol::cluster::{GetConsumerProgressRequest, QueueLag, QueueOffsetsRequest, ResetOffsetRequest};
 
 use super::{AdminService, GroupRequest as _};
 use crate::model::{Queue, RequestContext, Result, SearchOffsetRequest, resource};
@@ -25,6 +25,32 @@ pub(crate) struct QueueMove {
     pub current: u64,
     pub target: u64,
     pub end: u64,
+    /// The number of acknowledged messages beyond `current`, which stays at the first unacknowledged one.
+    acknowledged: u64,
+}
+
+impl QueueMove {
+    fn new(progress: &QueueLag, target: u64) -> Self {
+        let QueueLag { queue, broker_offset, consumer_offset: current, lag, .. } = *progress;
+        // A dropped topic reports no lag, whatever is left in it.
+        let acknowledged = if lag == 0 { 0 } else { broker_offset.saturating_sub(current + lag) };
+        Self { queue, current, target, end: broker_offset.max(target), acknowledged }
+    }
+
+    /// Returns how many acknowledged messages are delivered again.
+    pub(crate) fn repeated(&self) -> u64 {
+        (self.current.saturating_sub(self.target) + self.acknowledged).min(self.end - self.target)
+    }
+
+    /// Returns how many unacknowledged messages are skipped.
+    pub(crate) fn skipped(&self) -> u64 {
+        self.target.min(self.end - self.acknowledged).saturating_sub(self.current)
+    }
+
+    /// Returns whether both are upper bounds, because the acknowledged messages may lie on either side of the target.
+    pub(crate) fn is_estimate(&self) -> bool {
+        self.acknowledged > 0 && self.current < self.target && self.target < self.end
+    }
 }
 
 impl AdminService {
@@ -63,9 +89,7 @@ impl AdminService {
                 let request = SearchOffsetRequest { queue, store_time_ms: Some(time), end: false };
                 let search = async move {
                     let target = self.broker.search_offset(cx, request).await?;
-                    let (queue, current, end) =
-                        (lag.queue, lag.consumer_offset, lag.broker_offset.max(target));
-                    Result::<_>::Ok(QueueMove { queue, current, target, end })
+                    Result::<_>::Ok(QueueMove::new(&lag, target))
                 };
                 searches.push(search.boxed());
             }
@@ -79,5 +103,27 @@ impl AdminService {
             });
         }
         Ok(copies)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_acknowledged_beyond_the_consumer_offset_are_repeated_and_not_skipped() {
+        let effect = |lag, target| {
+            let progress = QueueLag { consumer_offset: 10, broker_offset: 100, lag, ..Default::default() };
+            let queue = QueueMove::new(&progress, target);
+            (queue.repeated(), queue.skipped(), queue.is_estimate())
+        };
+        assert_eq!(effect(1, 0), (99, 0, false));
+        assert_eq!(effect(1, 10), (89, 0, false));
+        assert_eq!(effect(1, 60), (40, 1, true));
+        assert_eq!(effect(1, 100), (0, 1, false));
+        for lag in [90, 0] {
+            assert_eq!(effect(lag, 0), (10, 0, false));
+            assert_eq!(effect(lag, 60), (0, 50, false));
+        }
     }
 }

@@ -97,25 +97,28 @@ fn digest(copies: &[CopyReset]) -> String {
 }
 
 fn confirmation(session: &Session, group: &Resource, copies: &[CopyReset]) -> Markup {
-    let sum =
-        |part: fn(&QueueMove) -> u64| count(copies.iter().flat_map(|copy| &copy.queues).map(part).sum());
+    let queues = || copies.iter().flat_map(|copy| &copy.queues);
+    let sum = |part: fn(&QueueMove) -> u64| count(queues().map(part).sum());
+    let bound = |is_estimate: bool| if is_estimate { "up to " } else { "" };
+    let overall = bound(queues().any(QueueMove::is_estimate));
     let figures = [
-        ("Delivered again", sum(|queue| queue.current.saturating_sub(queue.target))),
-        ("Skipped", sum(|queue| queue.target.saturating_sub(queue.current))),
+        ("Delivered again", format!("{overall}{}", sum(QueueMove::repeated))),
+        ("Skipped", format!("{overall}{}", sum(QueueMove::skipped))),
         ("Lag afterwards", sum(|queue| queue.end - queue.target)),
     ];
     let rows = html! {
         @for copy in copies {
-            @for QueueMove { queue, current, target, end } in &copy.queues {
+            @for queue in &copy.queues {
+                @let (skipped, repeated, prefix) = (queue.skipped(), queue.repeated(), bound(queue.is_estimate()));
                 tr {
                     td { (copy.broker_group) }
-                    td.number { (queue) }
-                    @for offset in [end, current] { td.number { (count(*offset)) } }
-                    td.number.strong { (count(*target)) }
+                    td.number { (queue.queue) }
+                    @for offset in [queue.end, queue.current] { td.number { (count(offset)) } }
+                    td.number.strong { (count(queue.target)) }
                     td {
-                        @if target > current { (badge("bad", &format!("skips {}", count(target - current)))) }
-                        @else if target < current { (badge("warn", &format!("repeats {}", count(current - target)))) }
-                        @else { (NONE) }
+                        @if skipped > 0 { (badge("bad", &format!("skips {prefix}{}", count(skipped)))) " " }
+                        @if repeated > 0 { (badge("warn", &format!("repeats {prefix}{}", count(repeated)))) }
+                        @if skipped + repeated == 0 { (NONE) }
                     }
                 }
             }
