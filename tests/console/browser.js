@@ -200,6 +200,12 @@ const steps = {
 
   async 'rewinds to a local time'(page) {
     await follow(page, 'Reset offsets');
+    await field(page, 'to').selectOption('end');
+    await press(page, 'Preview');
+    await tile(page, 'Skipped').waitFor();
+    await page.waitForLoadState();
+    await field(page, 'to').first().selectOption('time');
+    assert.equal(await page.getByRole('button', { name: 'Reset offsets' }).count(), 0);
     await fillTime(page, 'time', incident);
     await press(page, 'Preview');
     assert.equal(await tile(page, 'Delivered again').textContent(), '41');

@@ -127,6 +127,12 @@ document.addEventListener('formdata', ({ target, formData }) => {
   }
 }, true);
 
+// A preview's button applies the previewed target, so it must not stay below a form that shows another.
+document.addEventListener('input', () => {
+  const card = document.querySelector('form.inline[action="/consumer/reset"]')?.closest('.card');
+  while (card?.nextElementSibling) card.nextElementSibling.remove();
+});
+
 document.addEventListener('keydown', (event) => {
   const search = document.querySelector('[aria-keyshortcuts="/"]');
   if (event.key === '/' && search && !event.target.matches('input, textarea, select')) {
