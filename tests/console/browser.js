@@ -231,6 +231,14 @@ const steps = {
     await notice(page, 'Saved.');
     const settings = listed('group', 'audit').map((copy) => [copy.ordered, copy.max_attempts, copy.retry_pauses_ms]);
     assert.deepEqual(settings, Array(3).fill([true, 5, [2000, 60000]]));
+    await follow(page, 'Edit');
+    await field(page, 'ordered').selectOption('false');
+    await press(page, 'Save');
+    await page.getByRole('alert').filter({ hasText: 'lose their order' }).waitFor();
+    await page.getByLabel('Allow reordering').check();
+    await press(page, 'Save');
+    await notice(page, 'Saved.');
+    assert.ok(listed('group', 'audit').every((copy) => !copy.ordered));
     await deleteByName(page, 'group', 'audit');
     assert.deepEqual(listed('group', 'audit'), []);
   },

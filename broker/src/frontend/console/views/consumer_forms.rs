@@ -12,7 +12,7 @@ use super::Outcome;
 use super::consumers::progress_request;
 use crate::frontend::console::forms::{self, Done, Edit, checkbox, common};
 use crate::frontend::console::layout::Page;
-use crate::frontend::console::params::{group_url, invalid};
+use crate::frontend::console::params::{bad_request, group_url, invalid};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{count, label, text_field, warnings};
 use crate::model::{BrokerError, Error, ErrorCode, Resource, Result};
@@ -132,6 +132,9 @@ pub(super) async fn edit(session: &Session) -> Result<Page> {
         }
         (edit.input("max_attempts", "Attempts", "including the first", &common(&copies, |copy| copy.max_attempts)))
         (edit.input("retry_pauses", "Retry pauses", "the last one repeats", &common(&copies, pauses)))
+        @if copies.iter().any(|copy| copy.ordered) {
+            (checkbox("allow_reorder", "Allow reordering: needed to change to unordered delivery", false))
+        }
         (forms::buttons("primary", "Save", &group_url("/consumer", &group, &[])))
     };
     Ok(Page::fixed(format!("Edit {}", label(&group)), forms::post(params, "/consumer/edit", &NAME, fields)))
@@ -149,7 +152,12 @@ pub(super) async fn update(session: &Session) -> Result<Outcome> {
     };
     let update = async {
         // A form that was left open must not create a deleted consumer group again.
-        copies(session, &group).await?;
+        let is_ordered = copies(session, &group).await?.iter().any(|copy| copy.ordered);
+        if is_ordered && request.ordered == Some(false) && !session.params.is_set("allow_reorder") {
+            return Err(bad_request(
+                "nothing was changed: message groups would lose their order; allow reordering to proceed",
+            ));
+        }
         session.admin.change_consumer_group(&session.long_context(), &request).await
     };
     let notes = session.authorized(&request, update).await?;
