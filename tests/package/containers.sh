@@ -33,6 +33,12 @@ rejects() { [[ $(render "${@:2}" 2>&1 >/dev/null) == *"$1"* ]] || fail "the char
 rejects "do not fit" --namespace other
 rejects replicas --set broker.replicas=5
 rejects broker-3 --set 'join={broker-3}'
+rejects stop_grace_ms --set broker.terminationGracePeriodSeconds=30
+for option in data-dir config-dir; do
+  mkdir "$option"
+  (cd "$option" && NAMESPACE=queues "$top/deploy/helm/init.sh" "--$option" /tmp/elsewhere && "$top/deploy/helm/values.sh" >members.yaml)
+  rejects /tmp/elsewhere --values "$option/members.yaml"
+done
 render >chart.yaml
 kubernetes-validate --strict --quiet --kubernetes-version 1.30 chart.yaml
 render --set serviceMonitor.enabled=true >chart.yaml

@@ -13,8 +13,22 @@
     {{- if ne $member.host $host }}
       {{- fail (printf "the settings and certificate of %s do not fit the pod %s" $member.host $host) }}
     {{- end }}
-    {{- with ($member.settings | b64dec | fromToml).Error }}
+    {{- $own := $member.settings | b64dec | fromToml }}
+    {{- with $own.Error }}
       {{- fail (printf "the settings of %s: %s" $pod .) }}
+    {{- end }}
+    {{- $data := dig "data" "" $own }}
+    {{- if not (hasPrefix "/var/lib/raftmq/" (print (clean $data) "/")) }}
+      {{- fail (printf "the data directory %q of %s is not on its volume, /var/lib/raftmq" $data $pod) }}
+    {{- end }}
+    {{- $ca := dig "node_tls" "ca" "/etc/raftmq/tls/ca.pem" $own }}
+    {{- if ne $ca "/etc/raftmq/tls/ca.pem" }}
+      {{- fail (printf "node_tls.ca of %s is %q, but the pod has /etc/raftmq/tls/ca.pem" $pod $ca) }}
+    {{- end }}
+    {{- $grace := int $.Values.broker.terminationGracePeriodSeconds }}
+    {{- $stop := dig "remoting" "stop_grace_ms" 35000 $own | int }}
+    {{- if and (eq $server "broker") (le (mul $grace 1000) $stop) }}
+      {{- fail (printf "broker.terminationGracePeriodSeconds is %d, but must exceed remoting.stop_grace_ms of %s, %d ms" $grace $pod $stop) }}
     {{- end }}
     {{- $pods = append $pods $pod }}
   {{- else }}
