@@ -216,6 +216,18 @@ const steps = {
     assert.deepEqual(received.map((line) => JSON.parse(line).body).sort(), [...lines('during', 40), ...lines('late', 6), JSON_BODY].sort());
   },
 
+  async 'does not skip what was rewound after the preview'(page) {
+    const other = await open(page.context().browser());
+    for (const [tab, to] of [[page, 'end'], [other, 'oldest']]) await tab.goto(`${consoleOf('b1')}/consumer/reset?group=billing&topic=orders&to=${to}`);
+    await press(other, 'Reset offsets');
+    await notice(other, 'The offsets were reset.');
+    await other.context().close();
+    await press(page, 'Reset offsets');
+    await page.getByRole('alert').filter({ hasText: 'out of date' }).waitFor();
+    await press(page, 'Reset offsets');
+    await notice(page, 'The offsets were reset.');
+  },
+
   async 'creates, edits and deletes a consumer group'(page) {
     await section(page, 'Consumer groups');
     await follow(page, 'Create group');

@@ -96,6 +96,11 @@ fn digest(copies: &[CopyReset]) -> String {
     format!("{:016x}", hasher.finish())
 }
 
+/// Returns how far the reset moves offsets forward. Consumption lowers it, and only a rewind raises it.
+fn advance(copies: &[CopyReset]) -> u64 {
+    copies.iter().flat_map(|copy| &copy.queues).map(|queue| queue.target.saturating_sub(queue.current)).sum()
+}
+
 fn confirmation(session: &Session, group: &Resource, copies: &[CopyReset]) -> Markup {
     let queues = || copies.iter().flat_map(|copy| &copy.queues);
     let sum = |part: fn(&QueueMove) -> u64| count(queues().map(part).sum());
@@ -127,6 +132,7 @@ fn confirmation(session: &Session, group: &Resource, copies: &[CopyReset]) -> Ma
     let fields = html! {
         @for copy in copies { input type="hidden" name={ "time_" (copy.broker_group) } value=(copy.time); }
         input type="hidden" name="preview" value=(digest(copies));
+        input type="hidden" name="advance" value=(advance(copies));
         p {
             "This moves " b { (label(group)) } " in " b { (session.params.text("topic")) } " to the new offsets below. "
             "Messages that arrive after this preview are not skipped. Whatever running consumers receive beyond those "
@@ -149,7 +155,8 @@ pub(super) async fn apply(session: &Session) -> Result<Outcome> {
     let outdated = || bad_request("nothing was reset, because the preview is out of date; check the new one");
     let time_in = |broker_group: &str| params.number(&format!("time_{broker_group}"))?.ok_or_else(outdated);
     let copies = session.admin.preview_reset(&session.long_context(), &request, &time_in).await?;
-    if digest(&copies) != params.text("preview") {
+    let skips_more = params.number::<u64>("advance")?.is_some_and(|shown| advance(&copies) > shown);
+    if skips_more || digest(&copies) != params.text("preview") {
         return Err(outdated());
     }
     let resets = Vec::from_iter(copies.iter().map(|copy| reset(session, &request, copy)));
