@@ -1,6 +1,12 @@
 #!/usr/bin/env bash
 # Writes the settings and certificates of a new cluster to ./raftmq-cluster:  [NAMESPACE=raftmq] init.sh [OPTION OF mqadmin init...]
 set -euo pipefail
+for option in "$@"; do
+  case ${option%%=*} in --load-balancer | --virtual-ips | --interface)
+    echo "error: ${option%%=*} does not apply to Kubernetes, where each broker group's Service is its stable address" >&2
+    exit 2
+  esac
+done
 domain=${NAMESPACE:-raftmq}.svc
 name_servers=(namesrv-{0,1,2}."namesrv.$domain")
 IFS=,

@@ -25,6 +25,9 @@ python=$RAFTMQ_CONTAINER_TOOLS/venv/bin/python
 "$python" -B tests/package/containers.py "$work" "raftmq:$version"
 
 cd "$work"
+for option in --load-balancer=mq.example.net --virtual-ips; do
+  [[ $("$top/deploy/helm/init.sh" "$option" 2>&1) == *"does not apply"* && ! -e raftmq-cluster ]] || fail "init.sh accepts $option"
+done
 NAMESPACE=queues "$top/deploy/helm/init.sh" --timers test
 "$top/deploy/helm/values.sh" >members.yaml
 render() { KUBECONFIG=/dev/null helm template raftmq "$top/deploy/helm/raftmq" --namespace queues --values members.yaml "$@"; }
@@ -33,6 +36,7 @@ rejects() { [[ $(render "${@:2}" 2>&1 >/dev/null) == *"$1"* ]] || fail "the char
 rejects "do not fit" --namespace other
 rejects replicas --set broker.replicas=5
 rejects broker-3 --set 'join={broker-3}'
+rejects "missing property" --set networkPolicy=null
 rejects stop_grace_ms --set broker.terminationGracePeriodSeconds=30
 for option in data-dir config-dir; do
   mkdir "$option"
@@ -40,6 +44,7 @@ for option in data-dir config-dir; do
   rejects /tmp/elsewhere --values "$option/members.yaml"
 done
 render >chart.yaml
+render --set join=null,maintenance=null | cmp - chart.yaml
 kubernetes-validate --strict --quiet --kubernetes-version 1.30 chart.yaml
 render --set serviceMonitor.enabled=true >chart.yaml
 PYTHONPATH=$top/tests/package "$python" -B "$top/tests/kubernetes/rendered.py" "$work" "raftmq:$version" chart.yaml ||

@@ -35,7 +35,7 @@
     {{- fail (printf "%s.members is empty; pass the output of values.sh" $server) }}
   {{- end }}
 {{- end }}
-{{- range concat .Values.join .Values.maintenance }}
+{{- range concat (.Values.join | default list) (.Values.maintenance | default list) }}
   {{- if not (has . $pods) }}
     {{- fail (printf "join or maintenance names %q, but the pods are %s" . (join ", " $pods)) }}
   {{- end }}
