@@ -32,8 +32,8 @@ for set in "$@"; do
   for ((ordinal = replicas - 1; ordinal >= 0; ordinal--)); do
     pod=$set-$ordinal
     wait_until_restartable "$pod" "${PROBE_PORT[$set]}"
-    kube delete pod "$pod" --timeout "${WAIT}s"
     # A broken image or setting stops the restart here.
+    "$(dirname "${BASH_SOURCE[0]}")/restart-now.sh" "$pod"
     wait_until_restartable "$pod" "${PROBE_PORT[$set]}"
     echo "restarted $pod"
   done
