@@ -23,6 +23,8 @@ COLLECTIONS = [
     "/apis/networking.k8s.io/v1/namespaces/raftmq/networkpolicies",
 ]
 RESTART_DELAY_S = 10
+# A pod with an image from here never starts.
+MISSING_REGISTRY = "missing.invalid/"
 # bin/kubectl runs these scripts.
 ENTRANCES = Path("/run/pods")
 
@@ -53,6 +55,8 @@ class Kubelet:
 
     def start(self, pod: Object, objects: list[Object]) -> None:
         name = pod["metadata"]["name"]
+        if pod["spec"]["containers"][0]["image"].startswith(MISSING_REGISTRY):
+            return
         claims = {one["metadata"]["name"]: one["metadata"] for one in objects if one["kind"] == "PersistentVolumeClaim"}
         data = "none"
         for entry in pod["spec"]["volumes"]:
@@ -91,15 +95,14 @@ class Kubelet:
 
     def watch(self, pod: Object, own: Running) -> None:
         name, code, endpoint = pod["metadata"]["name"], own.pod.process.poll(), own.pod.endpoint
-        is_done = code == 0 and pod["spec"]["restartPolicy"] != "Always"
-        if code is not None and not is_done and time.monotonic() > own.started + RESTART_DELAY_S:
+        if code is not None and time.monotonic() > own.started + RESTART_DELAY_S:
             print(f"kubelet: restarting {name} after exit code {code}", flush=True)
             own.started = time.monotonic()
             own.pod.start()
         own.has_passed_startup = code is None and (own.has_passed_startup or own.pod.passes("startup"))
         endpoint.is_ready = own.has_passed_startup and own.pod.passes("readiness")
         status = {
-            "phase": "Succeeded" if is_done else "Running",
+            "phase": "Running",
             "conditions": [{"type": "Ready", "status": str(endpoint.is_ready)}],
             "containerStatuses": [{"name": own.pod.spec["name"], "started": own.has_passed_startup, "ready": endpoint.is_ready}],
         }

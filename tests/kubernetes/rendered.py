@@ -60,6 +60,13 @@ class Cluster:
     def admin(self, arguments: str) -> str:
         return self.pods["namesrv-0"].container.output(MQADMIN + arguments.split())
 
+    def publish_addresses(self) -> str:
+        def shell(script: str) -> str:
+            return self.pods["namesrv-0"].container.output(["sh", script])
+
+        self.wait_until("the addresses are published", lambda: succeeds(shell, "/etc/raftmq/settings/publish-addresses.sh"))
+        return self.admin("kv list --namespace CLASSIC_ADDRESS")
+
     def client(self, arguments: str) -> str:
         login = ["env", "MQADMIN_ACCESS_KEY=app", "MQADMIN_SECRET_KEY=app-secret", f"MQADMIN_TLS_CA={self.work}/raftmq-cluster/pki/ca.pem"]
         mqadmin = ["mqadmin", "--timeout", "50s", "-n", f"namesrv-1.namesrv.{self.domain}:9876", *arguments.split()]
@@ -94,11 +101,14 @@ def run(cluster: Cluster) -> None:
         pod.start()
     cluster.wait_until("the pods are ready", cluster.is_ready)
     cluster.wait_until("they are live", lambda: all(pod.passes(kind) for pod in cluster.pods.values() for kind in ("startup", "liveness")))
-    job = cluster.create(find(cluster.objects, "Job", "publish-addresses"), "job").container
-    job.output(job.command)
-    published = cluster.admin("kv list --namespace CLASSIC_ADDRESS")
+    published = cluster.publish_addresses()
     for group, port in (("broker-a", 10911), ("broker-b", 10921), ("broker-c", 10931)):
         assert f"{group}.{cluster.domain}:{port}" in published and cluster.client_reaches(group, port), published
+    custom = f"broker-0.broker.{cluster.domain}:10911"
+    cluster.admin(f"kv put --namespace CLASSIC_ADDRESS --key broker-a --value {custom}")
+    cluster.admin("kv delete --namespace CLASSIC_ADDRESS --key broker-b")
+    published = cluster.publish_addresses()
+    assert custom in published and f"broker-b.{cluster.domain}:10921" in published, published
     assert cluster.client_reaches("raftmq", 8081) and cluster.client_reaches("namesrv-0.namesrv", 9876)
     for host, ports in (("broker-0.broker", (10912, 5557, 8082)), ("namesrv-0.namesrv", (9878, 9879))):
         assert not any(cluster.client_reaches(host, port) for port in ports), f"the NetworkPolicy exposes {host}"

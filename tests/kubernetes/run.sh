@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Follows the Kubernetes sections of docs/operations/containers.md, with a real control plane and emulated nodes. It needs root.
 #   tests/kubernetes/run.sh BIN_DIR install    an installation, a rolling restart, a lost volume and a lost majority
+#   tests/kubernetes/run.sh BIN_DIR recover    a failed installation
 #   tests/kubernetes/run.sh BIN_DIR migrate    the move from the Kustomize manifests, which needs the Git history
 set -euo pipefail
-[[ $# -eq 2 && $2 =~ ^(install|migrate)$ ]] || { echo "usage: tests/kubernetes/run.sh BIN_DIR install|migrate" >&2; exit 2; }
+[[ $# -eq 2 && $2 =~ ^(install|recover|migrate)$ ]] || { echo "usage: tests/kubernetes/run.sh BIN_DIR install|recover|migrate" >&2; exit 2; }
 bin=$(realpath "$1") here=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
 top=$(realpath "$here/../..")
 # shellcheck source=deploy/build-env.sh
@@ -57,7 +58,7 @@ start_control_plane() {
   kubectl config use-context test
   eventually kubectl get --raw /readyz
   kube-controller-manager --kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0 \
-    --controllers statefulset,job,garbagecollector,pvc-protection,serviceaccount,disruption &>controllers.log &
+    --controllers statefulset,garbagecollector,pvc-protection,serviceaccount,disruption &>controllers.log &
   PYTHONPATH=$top/tests/package "$RAFTMQ_CONTAINER_TOOLS/venv/bin/python" -B "$here/kubelet.py" "$work" &
 }
 
@@ -74,6 +75,10 @@ send_messages() {
 expect_messages() {
   eventually client status
   diff <(seq 100) <(client receive -t orders -g "$1" --max 100 --wait 60s | sort -n)
+}
+
+expect_addresses() {
+  [ "$(client kv list --namespace CLASSIC_ADDRESS | grep -c 'broker-[abc].raftmq.svc:109[123]1')" = 3 ] || fail "a stable address is missing"
 }
 
 start_load() {
@@ -126,6 +131,18 @@ scenario_install() {
   expect_messages after-recovery
 }
 
+scenario_recover() {
+  step "a wrong image"
+  ./init.sh
+  kubectl create namespace raftmq
+  ./apply.sh --set image.repository=missing.invalid/raftmq
+  eventually kubectl -n raftmq get pod {namesrv,broker}-{0,1,2}
+  if WAIT=1 ./publish-addresses.sh; then fail "publish-addresses.sh succeeded without name servers"; fi
+  follow "Failed installation"
+  send_messages
+  expect_addresses
+}
+
 scenario_migrate() {
   local claims=(kubectl -n raftmq get pvc -o 'jsonpath={..uid}') before
   step "the Kustomize manifests"
@@ -140,7 +157,7 @@ scenario_migrate() {
   before=$("${claims[@]}")
   follow "Move from the Kustomize manifests"
   [ "$("${claims[@]}")" = "$before" ] || fail "the volumes were replaced"
-  ./mqadmin.sh kv list --namespace CLASSIC_ADDRESS | grep broker-c.raftmq.svc:10931
+  expect_addresses
   expect_messages after-migration
 }
 
@@ -157,5 +174,9 @@ cd "$work"
 step "the control plane"
 start_control_plane
 cd deploy/helm
-if [ "$2" = install ]; then scenario_install; else scenario_migrate; fi
+case $2 in
+  install) scenario_install ;;
+  recover) scenario_recover ;;
+  migrate) scenario_migrate ;;
+esac
 step passed

@@ -72,37 +72,3 @@ servers:
     readiness: /readyz
     ports: { clients: { api: 9876 }, members: { raft: 9878 }, metrics: { metrics: 9879 } }
 {{- end }}
-
-{{/* What the pods of a server and those of the Job share. It takes the root context and the server. */}}
-{{- define "raftmq.pod" }}
-{{- $values := (first .).Values }}
-{{- $server := last . -}}
-automountServiceAccountToken: false
-enableServiceLinks: false
-imagePullSecrets: {{ toJson $values.image.pullSecrets }}
-nodeSelector: {{ toJson (get $values $server).nodeSelector }}
-tolerations: {{ toJson (get $values $server).tolerations }}
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: { type: RuntimeDefault }
-volumes:
-  - name: settings
-    configMap: { name: {{ $server }} }
-  - name: tls
-    # Mode 0440: the files belong to root and to fsGroup.
-    secret: { secretName: {{ $server }}-tls, defaultMode: 288 }
-  - name: tmp
-    emptyDir: {}
-{{- end }}
-
-{{- define "raftmq.container" -}}
-image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: { drop: [ALL] }
-{{- end }}

@@ -40,7 +40,26 @@ spec:
     metadata:
       labels: {{ $labels }}
     spec:
-      {{- include "raftmq.pod" (list $ $server) | nindent 6 }}
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      imagePullSecrets: {{ toJson $.Values.image.pullSecrets }}
+      nodeSelector: {{ toJson $values.nodeSelector }}
+      tolerations: {{ toJson $values.tolerations }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      volumes:
+        - name: settings
+          configMap: { name: {{ $server }} }
+        - name: tls
+          # Mode 0440: the files belong to root and to fsGroup.
+          secret: { secretName: {{ $server }}-tls, defaultMode: 288 }
+        - name: tmp
+          emptyDir: {}
       terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
       affinity:
         podAntiAffinity:
@@ -56,7 +75,11 @@ spec:
             matchLabels: {{ $labels }}
       containers:
         - name: {{ $server }}
-          {{- include "raftmq.container" $ | nindent 10 }}
+          image: {{ printf "%s:%s" $.Values.image.repository ($.Values.image.tag | default $.Chart.AppVersion) | quote }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
           command: [sh, /etc/raftmq/settings/start.sh]
           args: [mq{{ $server }}, -c, /etc/raftmq/settings/$(POD_NAME).toml]
           env:

@@ -27,6 +27,14 @@ data:
     export NAMESRV_ADDR={{ squote $layout.nameServers }}
     exec mqadmin --tls-ca $tls/ca.pem --node-certificate "$tls/$POD_NAME.pem" --node-key "$tls/$POD_NAME.key"
     {{- with $layout.nodeName }} --node-name {{ squote . }}{{ end }} "$@"
+  publish-addresses.sh: |
+    set -eu
+    kv() { sh /etc/raftmq/settings/mqadmin.sh kv "$@" --namespace CLASSIC_ADDRESS; }
+    {{- range $group, $ports := $layout.groups }}
+    kv get --key {{ $group }} >/dev/null 2>&1 ||
+      kv put --key {{ $group }} --expect 0 --value {{ $group }}.{{ $.Release.Namespace }}.svc:{{ $ports.remoting }} >/dev/null
+    {{- end }}
+    kv list
 ---
 apiVersion: v1
 kind: Secret
