@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Follows the Kubernetes sections of docs/operations/containers.md, with a real control plane and emulated nodes. It needs root.
 #   tests/kubernetes/run.sh BIN_DIR install    an installation, a rolling restart, a lost volume and a lost majority
-#   tests/kubernetes/run.sh BIN_DIR recover    a failed installation
+#   tests/kubernetes/run.sh BIN_DIR recover    a failed installation, lost name servers
 #   tests/kubernetes/run.sh BIN_DIR migrate    the move from the Kustomize manifests, which needs the Git history
 set -euo pipefail
 [[ $# -eq 2 && $2 =~ ^(install|recover|migrate)$ ]] || { echo "usage: tests/kubernetes/run.sh BIN_DIR install|recover|migrate" >&2; exit 2; }
@@ -140,6 +140,13 @@ scenario_recover() {
   if WAIT=1 ./publish-addresses.sh; then fail "publish-addresses.sh succeeded without name servers"; fi
   follow "Failed installation"
   send_messages
+  expect_addresses
+
+  follow "Lost majority of name servers"
+  expect_messages after-recovery
+  # The previous procedure has left two name servers in `join`.
+  follow "Lost name servers"
+  expect_messages after-rebuild
   expect_addresses
 }
 
