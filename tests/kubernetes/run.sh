@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Follows the Kubernetes sections of docs/operations/containers.md, with a real control plane and emulated nodes. It needs root.
 #   tests/kubernetes/run.sh BIN_DIR install    an installation, a rolling restart, a lost volume and a lost majority
-#   tests/kubernetes/run.sh BIN_DIR recover    a failed installation, lost name servers
+#   tests/kubernetes/run.sh BIN_DIR recover    a failed installation, lost name servers and a broker that serves only one group
 #   tests/kubernetes/run.sh BIN_DIR migrate    the move from the Kustomize manifests, which needs the Git history
 set -euo pipefail
 [[ $# -eq 2 && $2 =~ ^(install|recover|migrate)$ ]] || { echo "usage: tests/kubernetes/run.sh BIN_DIR install|recover|migrate" >&2; exit 2; }
@@ -106,6 +106,11 @@ evict() {
     <<<'{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "'"$1"'"}}'
 }
 
+# probe POD PATH
+probe() { kubectl -n raftmq exec "$1" -- curl -fsS "http://127.0.0.1:8082/$2"; }
+is_ready() { kubectl -n raftmq exec "$1" -- sh /etc/raftmq/settings/ready.sh; }
+not() { ! "$@"; }
+
 scenario_install() {
   local input
   follow Install
@@ -148,6 +153,22 @@ scenario_recover() {
   follow "Lost name servers"
   expect_messages after-rebuild
   expect_addresses
+
+  step "the budget does not count a broker that serves one group"
+  ./apply.sh --set-json 'join=["broker-2"]' --set-json 'maintenance=["broker-1"]'
+  kubectl -n raftmq delete pvc data-broker-2 --wait=false
+  ./restart-now.sh broker-2
+  ./mqadmin.sh joinNode --brokerName broker-a --node b3 --raftAddr broker-2.broker.raftmq.svc:10912
+  eventually probe broker-2 'readyz?any'
+  eventually not is_ready broker-2
+  not kubectl -n raftmq wait pod broker-2 --for condition=Ready --timeout 10s || fail "broker-2 is ready"
+  [[ $(evict broker-1 2>&1) == *"disruption budget"* ]] || fail "a second broker was evicted"
+
+  step "groups without a quorum do not empty the Services"
+  ./restart-now.sh broker-1
+  eventually not probe broker-0 readyz
+  eventually is_ready broker-0
+  kubectl -n raftmq wait pod broker-0 broker-2 --for condition=Ready --timeout 300s
 }
 
 scenario_migrate() {

@@ -64,11 +64,8 @@ groups: {{ toJson $groups }}
 servers:
   broker:
     probePort: 8082
-    # One broker group without a quorum must not empty the Services of the others.
-    readiness: /readyz?any
     ports: { clients: {{ toJson $clients }}, members: { raft: 10912 }, metrics: { metrics: 5557 }, console: { probes: 8082 } }
   namesrv:
     probePort: 9879
-    readiness: /readyz
     ports: { clients: { api: 9876 }, members: { raft: 9878 }, metrics: { metrics: 9879 } }
 {{- end }}

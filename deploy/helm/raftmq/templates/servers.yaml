@@ -105,9 +105,15 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: {{ quote $own.readiness }}, port: {{ $own.probePort }} }
             periodSeconds: 2
+            {{- if eq $server "broker" }}
+            exec: { command: [sh, /etc/raftmq/settings/ready.sh] }
+            # The sum of the script's timeouts, and time to start it.
+            timeoutSeconds: {{ len $values.members | mul 2 | add 5 }}
+            {{- else }}
+            httpGet: { path: /readyz, port: {{ $own.probePort }} }
             timeoutSeconds: 2
+            {{- end }}
           resources: {{ toJson $values.resources }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/raftmq }

@@ -1,5 +1,5 @@
 {{- $layout := include "raftmq.layout" . | fromYaml }}
-{{- range $server, $_ := $layout.servers }}
+{{- range $server, $own := $layout.servers }}
 {{- $members := (get $.Values $server).members }}
 ---
 apiVersion: v1
@@ -22,6 +22,16 @@ data:
     esac
     case " {{ join " " $.Values.join }} " in *" $POD_NAME "*) set -- "$@" --join ;; esac
     exec "$@"
+  {{- if eq $server "broker" }}
+  # The disruption budget must not count a broker that lacks a group, but a group without a quorum must not empty the Services.
+  ready.sh: |
+    passes() { curl -fs --max-time 2 -o /dev/null "http://$1:{{ $own.probePort }}/$2"; }
+    if passes 127.0.0.1 readyz; then exit 0; fi
+    passes 127.0.0.1 'readyz?any' || { echo "no broker group serves"; exit 1; }
+    for host in{{ range $members }} {{ .host }}{{ end }}; do
+      if passes $host readyz; then echo "/readyz fails here, but passes on $host"; exit 1; fi
+    done
+  {{- end }}
   mqadmin.sh: |
     tls=/etc/raftmq/tls
     export NAMESRV_ADDR={{ squote $layout.nameServers }}
