@@ -6,7 +6,7 @@ use std::path::Path;
 use mq_protocol::cluster::{NameForget, NameKv};
 use mq_protocol::feature_level::FORGET_BROKER_GROUP;
 use mq_raft::backup::Restore;
-use mq_remoting::routes::{GATEWAYS, MEMBER_PORTS};
+use mq_remoting::routes::{GATEWAYS, MEMBER_PORTS, STABLE_ADDRESSES};
 use mq_store::{EncodedItem, State};
 
 use crate::command::Command;
@@ -40,7 +40,7 @@ fn detach(state: &dyn State, level: u32) -> Result<Vec<EncodedItem>, Box<dyn Err
         true
     })?;
     state.scan(KV, &[], None, &mut |key, _| {
-        if let Some((namespace @ (MEMBER_PORTS | GATEWAYS), key)) =
+        if let Some((namespace @ (MEMBER_PORTS | GATEWAYS | STABLE_ADDRESSES), key)) =
             String::from_utf8_lossy(key).split_once('\0')
         {
             let (namespace, key) = (namespace.to_owned(), key.to_owned());

@@ -35,6 +35,7 @@ fn populate(cluster: &Cluster) {
         "group create --group readers",
         "group create --group strict --max-attempts 1",
         "kv put -s app -k color -v blue",
+        "kv put -s CLASSIC_ADDRESS -k broker-z -v 127.0.0.1:1",
         &format!("createUser -u app -p {APP_SECRET}"),
         "createAcl -s User:app -r Topic:plain -a Pub -d Allow",
     ] {
@@ -123,7 +124,7 @@ fn start_restored(cluster: &Cluster, name_server: &str, broker: &str, groups: us
         registered(cluster).inspect(|found| assert!(found.is_empty())).is_some()
     });
     let keys = cluster.admin("kv list").run();
-    assert!(!keys.contains("REMOTING_PORT"), "{keys}");
+    assert!(!keys.contains("REMOTING_PORT") && !keys.contains("CLASSIC_ADDRESS"), "{keys}");
     cluster.start_node(broker, None);
     let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
     let own = port(&cluster.address(broker, "api"));
