@@ -104,9 +104,9 @@ impl NameMetrics {
         self.applied.set(to_i64(status.applied.map_or(0, |index| index.0)));
         self.committed.set(to_i64(status.committed.map_or(0, |index| index.0)));
         self.contact_age_ms.set(node.contact.age_ms(node.now_ms()).map_or(-1, to_i64));
-        for status in node.witnesses.all().iter().map(mq_raft::RaftGroup::status) {
-            let bytes = status.log_end.0.saturating_sub(status.log_start.0);
-            self.witness_log_bytes.get_or_create(&Group { group: status.group }).set(to_i64(bytes));
+        for witness in node.witnesses.all().iter() {
+            let bytes = witness.log().map_or(0, |log| log.used_bytes());
+            self.witness_log_bytes.get_or_create(&Group { group: witness.status().group }).set(to_i64(bytes));
         }
         let tables = node.state.read();
         self.groups.set(to_i64(tables.table.groups().count() as u64));

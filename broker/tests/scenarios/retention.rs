@@ -11,7 +11,7 @@ use mq_broker::config::Config;
 use mq_broker::{Broker, Config as Settings};
 use mq_protocol::cluster::{
     DeleteExpiredCommitLogRequest, DeleteExpiredCommitLogResponse, QueueInfo, QueueOffsetsRequest,
-    ReadQueueRequest,
+    ReadQueueRequest, TimeCommand,
 };
 use mq_protocol::v2;
 
@@ -214,5 +214,28 @@ async fn unacked_messages_and_idle_groups_do_not_pin_the_log() {
         group.raft.status().log_start >= bound
     })
     .await;
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_size_limit_ignores_the_unused_part_of_segments_that_were_sealed_early() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut configs = short_retention(dir.path(), 1);
+    (configs[0].retention.file_reserved_s, configs[0].retention.log_bytes_max) = (3_600, 192 << 10);
+    let brokers = start(&configs).await;
+    put_topic(&configs[0], "t", v2::MessageType::Normal).await;
+    let (client, group) = (Client::for_node(&configs[0]), brokers[0].groups().only().expect("one group"));
+    for _ in 0..3 {
+        client.store(message("t", "not consumed")).await;
+        let items =
+            vec![mq_broker::group::encode_command(mq_protocol::command::TIME, &TimeCommand::default())];
+        let deadline = std::time::Instant::now() + mq_timing::DEADLINE;
+        group.raft.propose_in_new_segment(group.raft.status().term, items, deadline).await.expect("seals");
+    }
+    assert_eq!(clean(&configs[0]).await.offset, 0);
+    assert!((1..16 << 10).contains(&group.raft.log().expect("a log").used_bytes()));
+    fill(&client, 0).await;
+    assert!(clean_until_purged(&configs[0]).await.segments > 3);
     stop(brokers).await;
 }

@@ -22,6 +22,23 @@ impl CommitLog {
         self.shared().config.segment_size
     }
 
+    /// Returns how many offsets after the last frame of the sealed segment at `base` are unused. Does no I/O.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unused_bytes(&self, base: LogOffset) -> u64 {
+        let segment = self.shared().tail.lock().index.segment(base);
+        segment.map_or(0, |(_, _, end)| (base.0 + self.segment_size()).saturating_sub(end.0))
+    }
+
+    /// Returns the size of the frames in all segments. Does no I/O.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        let (start, end, size) = (self.physical_start().0, self.end().0, self.segment_size());
+        let unused = (start / size..end / size).map(|number| self.unused_bytes(LogOffset(number * size)));
+        end.saturating_sub(start + unused.sum::<u64>())
+    }
+
     /// Returns where the log would start after [`Self::drop_below`], or `None` if nothing can be deleted.
     /// Does no I/O.
     #[must_use]

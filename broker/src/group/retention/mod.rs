@@ -194,6 +194,8 @@ impl Retention {
         deadline: Instant,
     ) -> Result<(Vec<SealedSegment>, PurgeReason), PassError> {
         let view = &group.open()?.view;
+        let (segments, log) = (&input.segments, &view.shared().log);
+        let input = &input.clone().without_gaps(|base| log.unused_bytes(base));
         let decision = |knows_subscriptions: bool| {
             let (settings, disk, state, input) =
                 (used.clone(), self.disk.clone(), view.clone(), input.clone());
@@ -207,7 +209,6 @@ impl Retention {
                         })
                 };
                 let decision = decide(&settings, &disk, &input, options, &mut settled);
-                let decision = decision.map(|(count, reason)| (input.segments[..count].to_vec(), reason));
                 failure.map_or(Ok(decision), Err)
             })
         };
@@ -215,7 +216,8 @@ impl Retention {
         decision(true).await?.ok_or_else(kept)?;
         // A subscription that only another broker group has recorded protects messages too, or must count their loss.
         let knows_subscriptions = self.subscriptions.synchronize(group, term, deadline).await;
-        decision(knows_subscriptions).await?.ok_or_else(kept)
+        let (count, reason) = decision(knows_subscriptions).await?.ok_or_else(kept)?;
+        Ok((segments[..count].to_vec(), reason))
     }
 
     fn input(

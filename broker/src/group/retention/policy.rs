@@ -28,6 +28,19 @@ pub struct RetentionInput {
     pub last_purge_done: bool,
 }
 
+impl RetentionInput {
+    /// Advances each segment's `base` by the `unused` bytes that follow it, so that its distance from `log_end` is a size
+    /// on disk. A segment that was sealed early is mostly unused.
+    pub(super) fn without_gaps(mut self, unused: impl Fn(LogOffset) -> u64) -> Self {
+        let mut gaps = 0;
+        for segment in self.segments.iter_mut().rev() {
+            gaps += unused(segment.base);
+            segment.base.0 += gaps;
+        }
+        self
+    }
+}
+
 /// Overrides for a pass that an administrator requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeOptions {

@@ -125,7 +125,7 @@ impl Metrics {
         self.unflushed_bytes.get_or_create(label).set(signed(status.unflushed_bytes));
         let lag = index(status.committed).saturating_sub(index(status.applied));
         self.apply_lag.get_or_create(label).set(signed(lag));
-        self.log_bytes.get_or_create(label).set(signed(status.log_end.0.saturating_sub(status.log_start.0)));
+        self.log_bytes.get_or_create(label).set(signed(group.raft.log().map_or(0, |log| log.used_bytes())));
         for transfer in &status.transfers {
             let direction = if transfer.incoming { "in" } else { "out" };
             let label = TransferLabel { group: group.name.clone(), member: transfer.peer, direction };
