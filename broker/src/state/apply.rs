@@ -314,7 +314,7 @@ impl BrokerApply {
 
     fn checkpoint_when_due(&mut self) -> Result<(), ApplyError> {
         let Checkpoints { policy, running } = &self.checkpoints;
-        if policy.due() && running.as_ref().is_none_or(JoinHandle::is_finished) {
+        if running.as_ref().is_none_or(JoinHandle::is_finished) && policy.due_in(self.files.dir()) {
             self.join_checkpoint()?;
             self.begin_checkpoint()?;
         }

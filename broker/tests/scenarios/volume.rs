@@ -61,6 +61,35 @@ async fn transfer_to(config: &Config, target: u64) {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_survives_another_program_taking_its_headroom() {
+    let _permit = test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut config = dev_config(dir.path());
+    (config.log.segment_size, config.disk.headroom_bytes) = (16 << 20, 8 << 20);
+    let (mut broker, volume) = run_on_a_volume(&config, 128);
+    let client = Client::for_node(&config);
+    wait_until_formed(std::slice::from_ref(&config)).await;
+    wait_until("the broker is serving", async || code(&client.send(message("t", "0")).await.status) == OK)
+        .await;
+    let filler = std::fs::File::create(volume.join("filler")).expect("a file");
+    wait_until("the headroom is used up", async || {
+        let stats = rustix::fs::statvfs(&volume).expect("statvfs");
+        let excess = (stats.f_bavail * stats.f_frsize).saturating_sub(900 << 10);
+        (&filler).write_all(&vec![1; excess.div_ceil(2) as usize]).expect("fits");
+        excess == 0 && node_status(&config).await.disk_closed
+    })
+    .await;
+    // A checkpoint that has begun needs the rest.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    while (&filler).write_all(&[1; 4_096]).is_ok() {}
+    // Longer than the interval between checkpoints.
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    assert!(broker.0.try_wait().expect("process status").is_none(), "the broker is still running");
+    filler.set_len(0).expect("frees the space");
+    wait_until("sends resume", async || code(&client.send(message("t", "1")).await.status) == OK).await;
+}
+
 /// The volume fills completely under load. Sends are rejected with a retryable code, acknowledged messages
 /// can still be received and acked using the headroom, and sends resume once space is freed.
 #[tokio::test(flavor = "multi_thread")]

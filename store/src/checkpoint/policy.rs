@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Applied log bytes that trigger a checkpoint immediately.
 const LOG_BYTES: u64 = 64 << 20;
+const FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// Schedules a checkpoint every 5 s or 64 MiB of applied log by default, and never while idle.
 #[derive(Clone, Debug)]
@@ -40,6 +41,17 @@ impl CheckpointPolicy {
     /// Records that `bytes` of log were applied.
     pub fn applied(&mut self, bytes: u64) {
         self.applied += bytes;
+    }
+
+    /// Like [`Self::due`], but false while the file system of `dir` is full: a failed checkpoint is fatal, and the log
+    /// has every change anyway.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn due_in(&self, dir: &std::path::Path) -> bool {
+        let is_full = |stats: rustix::fs::StatVfs| {
+            stats.f_blocks > 0 && stats.f_bavail.saturating_mul(stats.f_frsize) < FREE_BYTES_MIN
+        };
+        self.due() && !rustix::fs::statvfs(dir).is_ok_and(is_full)
     }
 
     /// Returns whether a checkpoint is due.
