@@ -236,7 +236,12 @@ impl Broker {
     /// directory.
     pub async fn stop(self) {
         self.tasks.shutdown().stop();
-        join_all(self.listeners.all.iter().map(Listener::stop)).await;
+        let drain = join_all(self.listeners.all.iter().map(Listener::stop));
+        mq_raft::RaftGroup::await_drain(
+            self.groups().iter().map(|group| group.raft.clone()).collect(),
+            drain,
+        )
+        .await;
         join_all(self.groups().iter().map(|group| group.raft.shutdown())).await;
         self.admin.witnesses.shutdown().await;
         self.transport.stop().await;

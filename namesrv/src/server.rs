@@ -259,7 +259,7 @@ impl NameServer {
     /// Shuts down gracefully: drains requests, transfers leadership, stops Raft, writes a final checkpoint
     /// and closes the Raft port.
     pub async fn stop(self) {
-        self.api.stop().await;
+        mq_raft::RaftGroup::await_drain(vec![self.node.raft.clone()], self.api.stop()).await;
         self.tasks.shutdown().stop();
         self.tasks.wait(TASKS_STOP_TIMEOUT).await;
         tokio::join!(self.node.raft.shutdown(), self.node.witnesses.shutdown());

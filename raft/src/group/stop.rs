@@ -14,6 +14,7 @@ use crate::election::transfer::transfer_leadership;
 use crate::types::Raft;
 
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_AS_LEADER_MAX: Duration = Duration::from_millis(200);
 
 impl RaftGroup {
     /// Transfers leadership, then stops Raft, the state (with a final checkpoint) and the log writer.
@@ -29,6 +30,16 @@ impl RaftGroup {
             running.raft.runtime_config().elect(false);
         }
         self.give_up_leadership().await;
+    }
+
+    /// Waits for a server to `drain` its connections. It rejects new requests meanwhile, so `groups` step aside if that
+    /// takes long, as it does with a client that has become unreachable.
+    #[doc(hidden)]
+    pub async fn await_drain(groups: Vec<Self>, drain: impl Future) {
+        let mut drain = std::pin::pin!(async { drop(drain.await) });
+        if tokio::time::timeout(DRAIN_AS_LEADER_MAX, &mut drain).await.is_err() {
+            tokio::join!(drain, futures::future::join_all(groups.iter().map(Self::step_aside)));
+        }
     }
 
     async fn give_up_leadership(&self) {
