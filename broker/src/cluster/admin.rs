@@ -160,7 +160,10 @@ pub(crate) async fn update_member_address(
 ) -> Result<(), String> {
     let channel = forwarder.channel(&leader.api_address).map_err(|error| error.to_string())?;
     let (group, raft_address) = (group.to_owned(), member.raft_address.clone());
-    let request = timed(cluster::UpdateMemberAddressRequest { group, id: member.id, raft_address }, timeout);
+    let request = timed(
+        cluster::UpdateMemberAddressRequest { group, id: member.id, raft_address, keep_raft_address: true },
+        timeout,
+    );
     let mut client = MemberAdminClient::new(channel);
     let response = within(timeout, client.update_member_address(request)).await;
     let result = response.map_err(|status| mq_node::failure_text(&status))?.result.unwrap_or_default();

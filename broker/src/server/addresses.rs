@@ -87,6 +87,6 @@ async fn update(
     if leader.id != stored.id {
         return admin::update_member_address(forwarder, leader, &group.name, stored, UPDATE_TIMEOUT).await;
     }
-    let update = group.raft.update_address(stored.id, &stored.raft_address, Instant::now() + UPDATE_TIMEOUT);
+    let update = group.raft.refresh_addresses(stored.id, Instant::now() + UPDATE_TIMEOUT);
     update.await.map(drop).map_err(|error| error.to_string())
 }

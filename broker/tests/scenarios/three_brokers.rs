@@ -8,6 +8,8 @@ use crate::support::{
     Client, OK, code, digests, join, leader, message, put_group, put_topic, receive_and_hold,
     wait_for_leader, wait_until,
 };
+use mq_protocol::cluster::UpdateMemberAddressRequest;
+use mq_protocol::cluster::member_admin_client::MemberAdminClient;
 use mq_protocol::v2;
 use mq_timing::speed_bound;
 
@@ -79,5 +81,49 @@ async fn acknowledged_messages_survive_leader_failure_and_all_nodes_serve() {
     wait_until("all nodes know a leader", async || leader(&brokers).is_some()).await;
     let all = digests(&configs).await;
     assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
+    crate::support::stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_client_does_not_delay_the_leadership_transfer_of_a_stopping_broker() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let index = wait_for_leader(&brokers).await;
+    let mut silent = tokio::net::TcpStream::connect(&configs[index].client_listen).await.expect("connects");
+    // The HTTP/2 preface and empty settings.
+    silent.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.expect("writes");
+    silent.read_u8().await.expect("the broker's settings");
+    let (leaving, started) = (brokers.remove(index), Instant::now());
+    let elected = async {
+        wait_for_leader(&brokers).await;
+        started.elapsed()
+    };
+    let ((), pause) = tokio::join!(leaving.stop(), elected);
+    assert!(started.elapsed() > Duration::from_secs(2), "the client held up the drain");
+    assert!(pause < speed_bound(Duration::from_secs(2)), "{pause:?}");
+    crate::support::stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_publishes_its_addresses_late_does_not_undo_a_rename() {
+    let (_env, configs, brokers) = crate::support::started(3).await;
+    let old = configs[2].raft_listen.clone();
+    let new = old.replace("127.0.0.1", "localhost");
+    assert_ne!(old, new);
+    for (raft_address, keep_raft_address) in [(new.clone(), false), (old, true)] {
+        let request =
+            UpdateMemberAddressRequest { id: 3, raft_address, keep_raft_address, ..Default::default() };
+        let mut index = 0;
+        wait_until("the leader accepts the request", async || {
+            index = wait_for_leader(&brokers).await;
+            let mut admin = MemberAdminClient::new(crate::support::channel(&configs[index].api_listen));
+            let response = admin.update_member_address(request.clone()).await.expect("a response");
+            response.into_inner().result.is_some_and(|result| result.code == OK)
+        })
+        .await;
+        let raft = &brokers[index].groups().only().expect("one group").raft;
+        wait_until("the member has the new name", async || raft.members()[2].raft_address == new).await;
+    }
     crate::support::stop(brokers).await;
 }

@@ -163,7 +163,12 @@ impl Admin {
         raft_address: &str,
     ) -> Result<u64, AdminError> {
         let raft_address = raft_address.to_owned();
-        let request = UpdateMemberAddressRequest { group: group_name(group), id, raft_address };
+        let request = UpdateMemberAddressRequest {
+            group: group_name(group),
+            id,
+            raft_address,
+            keep_raft_address: false,
+        };
         self.change_membership(group, request, method!(MemberAdminClient::update_member_address)).await
     }
 
@@ -267,9 +272,8 @@ impl Admin {
 
     /// Describes how many bytes a learner has copied. Physical offsets are the same on all members.
     async fn describe_catch_up(&self, group: &MemberGroup, leader: &GroupStatus, id: u64) -> String {
-        if let Some(snapshot) = leader.snapshots.iter().find(|snapshot| snapshot.node_id == id) {
-            let [copied, total] = [snapshot.copied_bytes, snapshot.total_bytes].map(ByteSize);
-            return format!("{} is catching up: {copied} of {total} of a snapshot", describe(leader, id));
+        if let Some(progress) = snapshot_progress(leader, id) {
+            return format!("{} {progress}", describe(leader, id));
         }
         let query = async {
             let address = &leader.members.iter().find(|member| member.node_id == id)?.api_address;
@@ -401,6 +405,13 @@ impl Admin {
         };
         self.retry(no_leader, addresses, WRITE_TIMEOUT, send, classify).await
     }
+}
+
+/// Describes the snapshot that member `id` is copying, as a phrase that follows its name.
+pub(super) fn snapshot_progress(leader: &GroupStatus, id: u64) -> Option<String> {
+    let snapshot = leader.snapshots.iter().find(|snapshot| snapshot.node_id == id)?;
+    let [copied, total] = [snapshot.copied_bytes, snapshot.total_bytes].map(ByteSize);
+    Some(format!("is catching up: {copied} of {total} of a snapshot"))
 }
 
 fn describe(group: &GroupStatus, id: u64) -> String {

@@ -192,10 +192,15 @@ impl MemberAdmin for MemberAdminApi {
         request: Request<wire::UpdateMemberAddressRequest>,
     ) -> RpcResult<wire::MemberResponse> {
         let deadline = parse_deadline(request.metadata());
-        let wire::UpdateMemberAddressRequest { group, id, raft_address } = request.into_inner();
+        let wire::UpdateMemberAddressRequest { group, id, raft_address, keep_raft_address } =
+            request.into_inner();
         let changed = async {
-            let index =
-                self.group(&group)?.update_address(id, check_address(&raft_address)?, deadline?).await?;
+            let index = match keep_raft_address {
+                true => self.group(&group)?.refresh_addresses(id, deadline?).await?,
+                false => {
+                    self.group(&group)?.update_address(id, check_address(&raft_address)?, deadline?).await?
+                }
+            };
             Ok((id, index))
         };
         respond(changed.await)

@@ -70,7 +70,13 @@ impl RaftGroup {
         raft_address: &str,
         deadline: Instant,
     ) -> Result<LogIndex, MemberError> {
-        self.reconfigure().update_address(id, raft_address, deadline).await
+        self.reconfigure().update_address(id, Some(raft_address), deadline).await
+    }
+
+    /// Like [`Self::update_address`], but keeps the current Raft address, which the caller may not know yet.
+    #[doc(hidden)]
+    pub async fn refresh_addresses(&self, id: NodeId, deadline: Instant) -> Result<LogIndex, MemberError> {
+        self.reconfigure().update_address(id, None, deadline).await
     }
 
     /// Raises the group's feature level and returns the index of the membership that records it. Idempotent.

@@ -353,7 +353,7 @@ impl Reconfiguration<'_> {
     pub(crate) async fn update_address(
         &self,
         id: NodeId,
-        raft_address: &str,
+        raft_address: Option<&str>,
         deadline: Instant,
     ) -> Result<LogIndex, MemberError> {
         let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
@@ -363,6 +363,7 @@ impl Reconfiguration<'_> {
         if !view.committed {
             return Err(MemberError::ChangeInProgress);
         }
+        let raft_address = raft_address.unwrap_or(&known.raft_address);
         let found = self.verify_identity(id, raft_address, deadline).await?;
         let wire::Member { api_address, client_address, .. } = found;
         let raft_address = raft_address.to_owned();
