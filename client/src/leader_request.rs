@@ -22,7 +22,6 @@ use mq_runtime::random;
 use tokio::time::Instant;
 
 use crate::broker_group::{BrokerGroup, Leader};
-use crate::connection::error_chain;
 use crate::core::{Core, RpcFuture};
 use crate::error::{Cause, ReceiveError};
 use crate::raw::Channel;
@@ -334,11 +333,12 @@ impl<'a> LeaderRequest<'a> {
     }
 }
 
+/// Describes a failed request. The message of a transport error names only the layer that noticed it.
 pub(crate) fn status_text(status: &tonic::Status) -> String {
-    let detail = std::error::Error::source(status).map(error_chain).unwrap_or_default();
-    match (status.message().is_empty(), detail.is_empty()) {
-        (false, true) => format!("{:?}: {}", status.code(), status.message()),
-        (false, false) => format!("{:?}: {} ({detail})", status.code(), status.message()),
-        (true, _) => format!("{:?} {detail}", status.code()),
+    match std::iter::successors(std::error::Error::source(status), |&error| error.source()).last() {
+        Some(cause) if cause.is::<tonic::TimeoutExpired>() => cause.to_string(),
+        Some(cause) => format!("the connection was lost: {cause}"),
+        None if status.message().is_empty() => format!("{:?}", status.code()),
+        None => format!("{:?}: {}", status.code(), status.message()),
     }
 }

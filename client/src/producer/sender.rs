@@ -303,7 +303,11 @@ impl<'a> BatchSender<'a> {
                     continue;
                 }
                 StatusClass::NotLeader => next = Next::Redirect(metadata.clone()),
-                StatusClass::Busy => next = Next::Backoff,
+                StatusClass::Busy => {
+                    *self.producer.last_busy.lock() =
+                        Some((Instant::now(), pending.topic().clone(), cause.clone()));
+                    next = Next::Backoff;
+                }
                 StatusClass::Unknown => {
                     pending.maybe_stored = true;
                     if metadata.reason.as_deref().is_some_and(|reason| FINAL_REASONS.contains(&reason)) {

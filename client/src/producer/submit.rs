@@ -17,6 +17,8 @@ use crate::message::{BODY_BYTES_MAX, Message, Release};
 
 /// How long past its deadline a send waits for the sender task, which is late only if the machine is stalled.
 const GRACE: Duration = Duration::from_millis(500);
+/// A rejected batch is retried more often than this, so an older rejection no longer holds up its queue.
+const BUSY_AGE_MAX: Duration = Duration::from_secs(1);
 /// A larger send is compressed on a blocking thread, so that it does not hold up other tasks.
 const INLINE_COMPRESSION_BYTES_MAX: usize = 64 * 1024;
 
@@ -117,7 +119,17 @@ impl Shared {
         }
         .map_err(not_stored)?;
         drop(order_lock);
-        wait(outcome, claim, deadline, timeout, message_id).await
+        let mut result = wait(outcome, claim, deadline, timeout, message_id).await;
+        if let Err(SendError::NotStored {
+            why: NotStored::Unavailable(cause @ Cause::Deadline { .. }), ..
+        }) = &mut result
+            && let Some((at, busy_topic, rejection)) = &*self.last_busy.lock()
+            && *at + BUSY_AGE_MAX >= deadline
+            && *busy_topic == topic
+        {
+            cause.clone_from(rejection);
+        }
+        result
     }
 
     /// Reserves space in the send buffer.
@@ -184,10 +196,13 @@ async fn wait(
     let cause = match timeout_at(deadline, &mut outcome).await {
         Ok(Ok(outcome)) => return outcome,
         Ok(Err(_)) => {
+            // The sender task drops a message that expires in the queue.
+            let cause =
+                if Instant::now() < deadline { Cause::Closed } else { Cause::Deadline { after: timeout } };
             // The receiver has completed and must not be polled again.
             return Err(match claim.take() {
-                true => SendError::NotStored { why: NotStored::Unavailable(Cause::Closed), message_id },
-                false => SendError::Unknown { message_id, cause: Cause::Closed },
+                true => SendError::NotStored { why: NotStored::Unavailable(cause), message_id },
+                false => SendError::Unknown { message_id, cause },
             });
         }
         Err(_) => Cause::Deadline { after: timeout },

@@ -143,6 +143,31 @@ async fn busy_until_the_deadline_is_not_stored() {
 }
 
 #[tokio::test]
+async fn a_send_that_expires_in_the_queue_reports_what_held_it_up() {
+    simulate_time();
+    let busy = Step::Reject(42_900, None);
+    for (later, code) in [(busy.clone(), Some(42_900)), (Step::Hang, None)] {
+        let mock = MockCluster::start();
+        mock.script([busy.clone()]);
+        mock.script(vec![later; 1_000]);
+        let builder = mock.client().producer().preserve_order(true).timeout(Duration::from_secs(2));
+        let producer = builder.build().expect("valid settings");
+        // Each message fills a request.
+        let large = || message(&"x".repeat(300_000));
+        let (_, last) = tokio::join!(biased;
+            futures::future::join_all((0..8).map(|_| producer.send(large()))),
+            producer.send_within(large(), Duration::from_millis(1_500))
+        );
+        let NotStored::Unavailable(cause) = not_stored(last) else { panic!("the send was rejected") };
+        assert_eq!(
+            (cause.code(), matches!(cause, Cause::Deadline { .. })),
+            (code, code.is_none()),
+            "{cause}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn outcome_stays_unknown_after_one_uncertain_attempt() {
     simulate_time();
     let mock = MockCluster::start();
