@@ -17,6 +17,7 @@ pub(crate) fn fields(request: &impl Debug) -> String {
             _ if is_name && after.starts_with(": None, ") => ("", ": None, "),
             _ if is_name && after.starts_with(": None }") => ("", ": None"),
             _ if is_name && after.starts_with(" { ") => ("{", " { "),
+            "r" if after.starts_with('#') => ("", "#"),
             "Some" if after.starts_with('(') => {
                 closers.push("");
                 ("", "(")
@@ -66,6 +67,8 @@ mod tests {
     fn unset_fields_and_type_names_are_left_out_and_text_is_kept() {
         let topic = fields(&PutTopicRequest { name: "orders".into(), queues: Some(8), ..Default::default() });
         assert!(topic.contains(r#"name="orders" queues=8"#) && !topic.contains("None"), "{topic}");
+        let filter = fields(&mq_protocol::v2::FilterExpression::default());
+        assert!(filter.starts_with("type="), "{filter}");
         let text = "é\", a: None, B { Some(1) }\n\\";
         let settings = vec![
             Setting { key: "a".into(), value: None },
