@@ -112,7 +112,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.group }} cannot reach its member {{ $labels.member_node }}"
-          runbook: docs/operations/membership.md#replace-a-node
+          runbook: docs/operations/membership.md#replace-a-host
       - alert: RaftMQNoQuorum
         expr: max by (cluster, group) (raftmq_has_quorum) == 0
         for: 30s
@@ -126,7 +126,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.group }} has {{ $value }} voters and cannot tolerate the loss of one"
-          runbook: docs/operations/membership.md#add-a-node
+          runbook: docs/operations/membership.md#add-a-host
       - alert: RaftMQMemberBehind
         expr: max by (cluster, group, member) (raftmq_member_lag_entries) > 10000
         for: 10m
@@ -147,7 +147,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A name server is unreachable for the others"
-          runbook: docs/operations/membership.md#replace-a-node
+          runbook: docs/operations/membership.md#replace-a-host
       - alert: RaftMQNameServersNoQuorum
         expr: max by (cluster) (raftmq_name_has_quorum) == 0
         for: 1m
@@ -187,7 +187,8 @@ groups:
           summary: "The disk of {{ $labels.instance }} is {{ $value }}% full"
           runbook: docs/operations/disks.md#retention
       - alert: RaftMQDiskFull
-        expr: raftmq_health_check_failed{check="disk"} == 1
+        # Earlier releases export no health checks.
+        expr: raftmq_health_check_failed{check="disk"} == 1 or on (instance) raftmq_disk_used_percent >= raftmq_disk_refuse_percent
         for: 1m
         labels: {severity: critical}
         annotations:

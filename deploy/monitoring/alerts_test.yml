@@ -49,7 +49,7 @@ tests:
           - exp_labels: {severity: warning, cluster: c, group: a, member_node: b3}
             exp_annotations:
               summary: a cannot reach its member b3
-              runbook: docs/operations/membership.md#replace-a-node
+              runbook: docs/operations/membership.md#replace-a-host
 
   - name: one cluster's quorum does not hide another's loss
     interval: 1m
@@ -114,6 +114,8 @@ tests:
       - {series: 'raftmq_plaintext_rejections_total{instance="n1"}', values: 0+1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="serving"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="disk"}', values: 1x15}
+      - {series: 'raftmq_disk_used_percent{instance="old"}', values: 90x15}
+      - {series: 'raftmq_disk_refuse_percent{instance="old"}', values: 90x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="witness_disk"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="connections"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="certificate"}', values: 1x15}
@@ -125,6 +127,8 @@ tests:
           - {labels: '{alertname="RaftMQPlaintextClients"}', value: 1}
           - {labels: '{alertname="RaftMQMemberNotServing", check="serving"}', value: 1}
           - {labels: '{alertname="RaftMQDiskFull", check="disk"}', value: 1}
+          - {labels: '{alertname="RaftMQDiskFilling"}', value: 1}
+          - {labels: '{alertname="RaftMQDiskFull"}', value: 1}
           - {labels: '{alertname="RaftMQDiskFullOnWitness", check="witness_disk"}', value: 1}
           - {labels: '{alertname="RaftMQConnectionLimit", check="connections"}', value: 1}
           - {labels: '{alertname="RaftMQCertificateInvalid", check="certificate"}', value: 1}
