@@ -26,7 +26,7 @@ find bin lib share -type f | while read -r file; do
   if [ -x "$file" ]; then mode=755; else mode=644; fi
   install -D -m $mode "$file" "$target/$file"
 done
-sed -i -E "s#^ExecStart=/usr/bin/#ExecStart=$prefix/bin/#; s#^Documentation=file:/usr/#Documentation=file:$prefix/#" \
+sed -i -E "s#^(Exec[A-Za-z]+=)/usr/(bin|lib)/#\1$prefix/\2/#; s#^Documentation=file:/usr/#Documentation=file:$prefix/#" \
   "$target"/lib/systemd/system/raftmq-*.service
 if [ -z "${DESTDIR:-}" ] && [ "$(id -u)" -eq 0 ]; then "$target/lib/raftmq/prepare-host"; fi
 echo "installed RaftMQ in $target"

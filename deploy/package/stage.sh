@@ -61,7 +61,7 @@ mkdir -p "$tree"/{bin,lib/{raftmq,systemd/system},share/{raftmq,bash-completion/
 add_programs
 add_completions
 install -m 755 "$here/install.sh" "$tree"
-install -m 755 "$here/prepare-host" "$tree/lib/raftmq"
+install -m 755 "$here"/{prepare-host,virtual-ips} "$tree/lib/raftmq"
 install -m 644 "$here"/systemd/*.service "$tree/lib/systemd/system"
 cp -R --no-preserve=mode "$here/examples" "$top/deploy/monitoring" "$tree/share/raftmq"
 cp -R --no-preserve=mode "$top"/{README.md,CHANGELOG.md,LICENSE,NOTICE,docs} "$doc"

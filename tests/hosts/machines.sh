@@ -60,7 +60,15 @@ connect() { ip link set dev "$1" master lan; }
 cut_power() {
   disconnect "$1"
   ssh "$1" systemctl kill raftmq-keepalived raftmq-broker raftmq-namesrv
-  ssh "$1" ip address flush dev eth0 to $NETWORK.96/28
+  [ -z "$(ssh "$1" ip address show to $NETWORK.96/28)" ] || fail "$1 keeps a virtual IP without keepalived"
+}
+
+# holder_of ADDRESS: prints the hosts that have it
+holder_of() {
+  local host
+  for host in h1 h2 h3; do
+    if [[ $(ssh $host ip address) == *" $1/"* ]]; then echo $host; fi
+  done
 }
 
 # rename_host OLD NEW: the old name no longer resolves

@@ -20,8 +20,8 @@ use crate::certificates::{self, PRIVATE_MODE, PUBLIC_MODE};
 use crate::error::{CliError, CliResult};
 use crate::files::{self, at};
 use crate::host::directory::{
-    self, ADMINISTRATOR, DEFAULT_CONFIG_DIR, DEFAULT_DIRECTORY, ENVIRONMENT, HAPROXY, KEEPALIVED, MANIFEST,
-    Manifest,
+    self, ADMINISTRATOR, DEFAULT_CONFIG_DIR, DEFAULT_DIRECTORY, ENVIRONMENT, HAPROXY, HAPROXY_RULES,
+    KEEPALIVED, MANIFEST, Manifest,
 };
 use crate::options::GlobalOptions;
 use crate::output;
@@ -124,6 +124,7 @@ fn write(plan: &Plan, dir: &Path) -> CliResult {
     }
     if plan.load_balancer.is_some() {
         files::write(&dir.join(HAPROXY), &stable_address::haproxy(plan), PUBLIC_MODE)?;
+        files::write(&dir.join(HAPROXY_RULES), &stable_address::haproxy_rules(plan), PUBLIC_MODE)?;
     }
     let (config_dir, stable_addresses) =
         (plan.custom_config_dir().map(str::to_owned), plan.stable_addresses());

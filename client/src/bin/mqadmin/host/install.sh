@@ -31,6 +31,7 @@ stage() {
 # check_virtual_ips FILE
 check_virtual_ips() {
   for program in keepalived curl ip; do need $program "virtual IPs need it"; done
+  command -v nft >/dev/null || say "warning: without nftables, Java consumers can pause for 30 s when a virtual IP moves"
   awk '$1 == "interface" { print $2 }' "$1" | while read -r interface; do
     ip link show dev "$interface" >/dev/null 2>&1 ||
       fail "no interface $interface; correct keepalived.conf to one of: $(ip -o link | awk -F '[:@] *' '{ print $2 }' | xargs)"

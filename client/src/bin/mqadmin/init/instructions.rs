@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::plan::Plan;
 use super::quote;
-use crate::host::directory::{self, ENVIRONMENT, HAPROXY};
+use crate::host::directory::{self, ENVIRONMENT, HAPROXY, HAPROXY_RULES};
 
 const SECURITY: &str = "  JVM      -Dtls.enable=true -Dtls.test.mode.enable=false -Dtls.client.authServer=true -Dtls.client.trustCertPath=ca.pem
   Java     pass new AclClientRPCHook(new SessionCredentials(USER, PASSWORD)) to each producer and consumer
@@ -29,13 +29,14 @@ pub(super) fn text(plan: &Plan, dir: &Path) -> String {
     }
     if !plan.virtual_ips.is_empty() {
         lines.push(
-            "\nInstall keepalived and curl on the brokers' hosts, and allow VRRP between them.".to_owned(),
+            "\nInstall keepalived, nftables and curl on the brokers' hosts, and allow VRRP between them."
+                .to_owned(),
         );
     }
     if let Some(name) = &plan.load_balancer {
         lines.push(format!(
-            "\nSet up the load balancer {name} with the ports and checks in {}.",
-            path(HAPROXY)
+            "\nSet up the load balancer {name} with the ports and checks in {}.\nHAProxy also needs: nft -f {}",
+            path(HAPROXY), path(HAPROXY_RULES)
         ));
     }
     if let Some(target) = plan.custom_config_dir() {

@@ -7,23 +7,25 @@ use super::plan::{CLIENT_PORT, PROBE_PORT, Plan, address};
 /// Returns the `keepalived.conf` of the broker at this position in the member list. It names no host, so a replacement
 /// takes it over unchanged.
 pub(super) fn keepalived(plan: &Plan, position: usize) -> String {
-    let script = |name: &str, path: &str, interval: u8, fall: u8| {
+    let script = |name: &str, path: &str, interval: u8, fall: u8, rise: u8| {
         format!(
             "vrrp_script {name} {{\n  script \"/usr/bin/curl -q -sf -o /dev/null --noproxy 127.0.0.1 http://127.0.0.1:{PROBE_PORT}/{path}\"\n  \
-             interval {interval}\n  fall {fall}\n  init_fail\n}}\n"
+             interval {interval}\n  fall {fall}\n  rise {rise}\n  init_fail\n}}\n"
         )
     };
     let mut sections = vec![
         "global_defs {\n  vrrp_version 3\n  script_user raftmq\n  enable_script_security\n  \
          # Corrects the neighbours' ARP caches after a partition.\n  vrrp_garp_master_refresh 5\n}\n"
             .to_owned(),
-        script("live", "livez", 1, 2),
+        script("live", "livez", 1, 2, 1),
     ];
     let (brokers, interface) = (plan.brokers().count(), &plan.interface);
     for (index, (ip, id)) in plan.virtual_ips.iter().zip(router_ids(&plan.virtual_ips)).enumerate() {
         let groups: Vec<_> = plan.groups().skip(index).step_by(plan.virtual_ips.len()).collect();
         let query = if let [(group, _)] = &groups[..] { format!("group={group}") } else { "any".to_owned() };
-        let priority = 250 - 20 * ((position + brokers - index % brokers) % brokers);
+        let rank = (position + brokers - index % brokers) % brokers;
+        // When a group becomes ready on all hosts at once, the preferred one is the first to pass its check.
+        let (priority, rise) = (250 - 20 * rank, if rank == 0 { 1 } else { 2 });
         // A deprecated IPv6 address is never the source of the host's own connections.
         let flags = if ip.is_ipv6() { " preferred_lft 0" } else { "" };
         sections.push(format!(
@@ -35,8 +37,8 @@ vrrp_instance raftmq_{id} {{
   state BACKUP
   priority {priority}
   advert_int 0.25
-  # A returning host catches up before it takes its address back.
-  preempt_delay 30
+  # A returning host does not take its address back, because every move breaks the clients' connections.
+  nopreempt
   virtual_ipaddress {{
     {ip}{flags}
   }}
@@ -45,7 +47,7 @@ vrrp_instance raftmq_{id} {{
     ready_{id}
   }}
 }}\n",
-            script(&format!("ready_{id}"), &format!("readyz?{query}"), 2, 4)
+            script(&format!("ready_{id}"), &format!("readyz?{query}"), 2, 4, rise)
         ));
     }
     sections.join("\n")
@@ -83,12 +85,31 @@ defaults
     let groups = plan.groups().map(|(name, port)| (format!("group={name}"), name, port));
     for (query, name, port) in groups.chain([("any".to_owned(), "grpc".to_owned(), CLIENT_PORT)]) {
         let bind = if plan.ipv6 { format!(":::{port} v4v6") } else { format!(":{port}") };
-        text += &format!("\nlisten {name}\n  bind {bind}\n  option httpchk GET /readyz?{query}\n");
+        let reset = if port == CLIENT_PORT { "" } else { "  option nolinger\n  timeout client-fin 200ms\n" };
+        text += &format!("\nfrontend {name}\n  bind {bind}\n{reset}  default_backend {name}-hosts\n");
+        text += &format!("backend {name}-hosts\n  option httpchk GET /readyz?{query}\n");
         text.extend(
             plan.brokers().map(|(_, host)| format!("  server {} {}\n", host.name, host.address(port))),
         );
     }
     text
+}
+
+/// Returns the nftables rules for the machines that run HAProxy.
+pub(super) fn haproxy_rules(plan: &Plan) -> String {
+    let ports = plan.groups().map(|(_, port)| port.to_string()).collect::<Vec<_>>().join(", ");
+    format!(
+        "# Load it on HAProxy's machines with `nft -f`, also at boot.
+# HAProxy closes a connection with a FIN and then a reset. After a FIN, Java clients can wait 30 s for their pending pulls.
+table inet raftmq
+flush table inet raftmq
+table inet raftmq {{
+  chain output {{
+    type filter hook output priority 0;
+    tcp sport {{ {ports} }} tcp flags & fin == fin drop
+  }}
+}}\n"
+    )
 }
 
 /// Adds `new` to every backend of a `haproxy.cfg` that has `old`, and removes `old` unless `keep` is set.
