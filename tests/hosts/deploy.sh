@@ -75,14 +75,32 @@ check_messages() {
   for host in h1 h2; do await_probe $host:8082; await_probe $host:9879; done
 }
 
+check_stable_addresses() {
+  step "status warns of a stable address that is unreachable or missing"
+  mqadmin kv put --namespace CLASSIC_ADDRESS --key broker-a --value h5:10911
+  mqadmin kv delete --namespace CLASSIC_ADDRESS --key broker-b
+  await_health
+  grep "broker-a: its stable address h5:10911 is unreachable" /run/status
+  grep "broker-b: it has no stable address" /run/status
+  mqadmin host bootstrap
+}
+
 replace_lost_host() {
+  for host in h1 h2; do ssh $host systemctl stop raftmq-keepalived; done
+  for address in "$NETWORK".10{1,2,3}; do until [ "$(holder_of "$address")" = h3 ]; do sleep 0.5; done; done
+  for host in h1 h2; do ssh $host systemctl start raftmq-keepalived; done
   start_load init.txt
-  step "h3 loses power while it has a virtual IP and leads a group"
-  until ssh h3 ip address | grep -q "$NETWORK.103/"; do sleep 0.5; done
+  step "h3 loses power while it has all virtual IPs and leads a group"
   until mqadmin transferLeader --brokerName broker-a --member b3; do sleep 0.5; done
+  # The other hosts' checks pass, and they take no address back.
+  sleep 8
+  expect "holder of the address that prefers h1" h3 "$(holder_of $NETWORK.101)"
   check_load "before the loss"
+  exec 6<>"/dev/tcp/$NETWORK.101/10911"
   cut_power h3
   check_load "loss of h3" 4000 10000
+  (printf a && printf b) >&6 || fail "the reset of an idle connection interrupted a burst of writes"
+  [[ $(timeout 30 cat <&6 2>&1) == *reset* ]] || fail "an idle connection was not reset"
   follow membership "Replace a host"
   expect_members 1 2 4
   for host in h1 h2 h4; do ssh $host grep -q h4:9876 /etc/raftmq/broker.toml; done
@@ -97,14 +115,11 @@ if [ -d "$OLD_GLIBC" ]; then ssh h1 cp -a "$OLD_GLIBC" /usr/old-glibc; else echo
 follow deploy Install
 follow deploy Configure >init.txt
 cat init.txt
-if [ "$MQ_SPEED_BOUNDS" != 1 ]; then
-  # The hosts share this machine with other tests.
-  sed -i 's/^profile = "lan"$/profile = "test"/' raftmq-cluster/hosts/*/*.toml
-  sed -i 's/advert_int .*/advert_int 1/; s/preempt_delay .*/preempt_delay 1/; s/interval .*/interval 3/' raftmq-cluster/hosts/*/keepalived.conf
-fi
+[ "$MQ_SPEED_BOUNDS" = 1 ] || widen_timers
 follow deploy Start
 [ ! -d "$OLD_GLIBC" ] || grep -q old-glibc/libc "/proc/$(</run/units/h1-raftmq-broker)/maps" || fail "h1 does not use the old glibc"
 check_security
+check_stable_addresses
 follow deploy "Send messages" >received
 cat received
 expect lag 90 "$(lag)"

@@ -12,12 +12,18 @@ step() { printf '\n==== %3d s  %s\n' $SECONDS "$*"; }
 follow() {
   step "$1.md: $2"
   awk -v heading="$2" '
-    /^```/ { fenced = !fenced; run = fenced && level && $0 == "```sh"; next }
+    /^ *```/ { fenced = !fenced; run = fenced && level && $1 == "```sh"; next }
     !fenced && /^#+ / { if (length($1) <= level) exit; if (substr($0, length($1) + 2) == heading) level = length($1) }
     run' "$HERE/../../docs/operations/$1.md" >"$WORK/section.sh"
   [ -s "$WORK/section.sh" ] || fail "$1.md has no commands under '$2'"
   # shellcheck source=/dev/null
   . "$WORK/section.sh"
+}
+
+# For hosts that share this machine with other tests.
+widen_timers() {
+  sed -i 's/^profile = "lan"$/profile = "test"/' raftmq-cluster/hosts/*/*.toml
+  sed -i 's/advert_int .*/advert_int 1/; s/interval .*/interval 3/' raftmq-cluster/hosts/*/keepalived.conf
 }
 
 # expect WHAT EXPECTED ACTUAL

@@ -73,6 +73,9 @@ impl GroupView {
             None if self.members.iter().any(claims_leadership) => {
                 problems.push(format!("{}: no leader with a quorum", self.name));
             }
+            None if self.members.iter().all(|view| view.status.is_err()) => {
+                problems.push(format!("{}: no leader or other member responds", self.name));
+            }
             None => problems.push(format!("{}: no leader", self.name)),
             Some(Ok(status)) if !status.leader_ready => {
                 problems.push(format!("{}: the leader is not ready yet", self.name));
@@ -83,6 +86,12 @@ impl GroupView {
             let node = &view.member.node;
             match &view.status {
                 Err(reason) => problems.push(format!("{}: {node} is unreachable: {reason}", self.name)),
+                Ok(status)
+                    if !status.waiting_for.is_empty()
+                        && let Some(progress) = self.snapshot_progress(view.member.node_id) =>
+                {
+                    problems.push(format!("{}: {node} {progress}", self.name));
+                }
                 Ok(status) => {
                     let found = self.member_problems(&view.member, status).into_iter();
                     problems.extend(found.map(|problem| format!("{}: {node} {problem}", self.name)));
@@ -90,6 +99,10 @@ impl GroupView {
             }
         }
         problems
+    }
+
+    fn snapshot_progress(&self, id: u64) -> Option<String> {
+        super::members::snapshot_progress(self.leader()?.status.as_ref().ok()?, id)
     }
 
     /// Returns the problems a member reports, as phrases that follow its name.
@@ -109,7 +122,7 @@ pub(super) fn is_leader(status: &GroupStatus) -> bool {
 }
 
 impl ClusterStatus {
-    /// Describes the problems of all groups. Returns an empty list if the cluster is healthy.
+    /// Describes the problems of all groups. [`Admin::node_warnings`] adds those of disks and certificates.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
         let mut problems: Vec<_> =
@@ -170,9 +183,9 @@ impl Admin {
             } else {
                 self.broker_status(address, "").await
             };
-            Some((address.clone(), GetStatusResponse { node: node.clone(), ..response.ok()? }))
+            (address.clone(), node_report(node, response))
         });
-        futures::future::join_all(requests).await.into_iter().flatten().collect()
+        futures::future::join_all(requests).await.into_iter().collect()
     }
 
     /// Queries every member of one broker group for its status.
@@ -264,6 +277,20 @@ impl Admin {
     }
 }
 
+fn node_report(node: &str, response: Result<GetStatusResponse, AdminError>) -> GetStatusResponse {
+    let mut report = response.unwrap_or_else(|error| GetStatusResponse {
+        warnings: vec![format!("its disk and certificates were not checked: {error}")],
+        ..Default::default()
+    });
+    // Brokers of earlier releases report no failures.
+    let used = report.disk_used_percent;
+    if report.failures.is_empty() && (report.disk_closed || (1..=used).contains(&report.disk_refuse_percent))
+    {
+        report.failures.push(format!("the disk is full: {used}% are used"));
+    }
+    GetStatusResponse { node: node.to_owned(), ..report }
+}
+
 fn name_view(address: String, status: Result<GroupStatus, String>, members: &[MemberStatus]) -> MemberView {
     let by_id = |id| members.iter().find(|member| member.node_id == id);
     let known = match &status {
@@ -334,6 +361,27 @@ mod tests {
             let problems = ClusterStatus { name_group: Some(names), broker_groups: Vec::new() }.problems();
             assert!(problems.last().is_some_and(|last| last.starts_with(text)), "{problems:?}");
         }
+    }
+
+    #[test]
+    fn a_new_member_shows_the_bytes_of_its_snapshot() {
+        let (mut leader, mut new) =
+            (member("b1", Ok(("leader", 1, 1, 1))), member("b4", Ok(("waiting", 0, 0, 0))));
+        new.status.as_mut().expect("responds").waiting_for = "the leader".into();
+        let snapshot = leader.status.as_mut().expect("responds").snapshots.push_mut(Default::default());
+        (new.member.node_id, snapshot.node_id, snapshot.copied_bytes, snapshot.total_bytes) =
+            (7, 7, 1 << 20, 4 << 20);
+        let group = GroupView { name: "a".into(), members: vec![leader, new] };
+        assert_eq!(group.problems(), ["a: b4 is catching up: 1.0 MiB of 4.0 MiB of a snapshot"]);
+    }
+
+    #[test]
+    fn a_node_that_reports_no_checks_is_not_taken_for_healthy() {
+        for (disk_used_percent, disk_refuse_percent, failures) in [(90, 90, 1), (89, 90, 0), (99, 0, 0)] {
+            let response = GetStatusResponse { disk_used_percent, disk_refuse_percent, ..Default::default() };
+            assert_eq!(node_report("b1", Ok(response)).failures.len(), failures);
+        }
+        assert!(node_report("b1", Err(missing_field("node"))).warnings[0].contains("not checked"));
     }
 
     #[test]

@@ -97,7 +97,7 @@ pub(crate) async fn join(
 ) -> Result<u64, AdminError> {
     let name = group_name(group);
     let id = retry(name, started, async || {
-        admin.join_member(group, node, raft_address, within, reporter(name)).await
+        admin.join_member(group, node, raft_address, within, reporter(name, true)).await
     })
     .await?;
     await_registration(admin, group, id, true).await;
@@ -127,13 +127,13 @@ pub(crate) async fn retry<T>(
 }
 
 /// Returns a function that prints the progress of a membership change.
-pub(crate) fn reporter(name: &str) -> impl FnMut(String) {
+pub(crate) fn reporter(name: &str, prints_steps: bool) -> impl FnMut(String) {
     let progress = Progress::start(name);
     // The bytes change with every poll; the steps happen once.
     move |text| {
         if text.contains(" is catching up") {
             progress.set_detail(text);
-        } else {
+        } else if prints_steps {
             progress.set_detail("");
             output::note(format!("{name}: {text}"));
         }

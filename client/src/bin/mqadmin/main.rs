@@ -36,6 +36,7 @@ mod rocketmq;
 mod security;
 mod send;
 mod settings;
+mod stable_addresses;
 mod status;
 mod tail;
 mod time;

@@ -240,7 +240,7 @@ async fn replace(options: &GlobalOptions, admin: &Admin, replace: ReplaceMember)
     let replacement = Replacement { old, node, raft_address, within };
     let label = format!("replacing node {old}");
     let name = Some(join::group_name(&group)).filter(|name| !name.is_empty()).unwrap_or(&label);
-    let id = admin.replace_member(&group, &replacement, join::reporter(name)).await?;
+    let id = admin.replace_member(&group, &replacement, join::reporter(name, !options.json)).await?;
     if absent {
         output::warning(format!("node {old} is not a member; nothing was removed"));
     }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
-use crate::output;
+use crate::{output, stable_addresses};
 
 /// The reports of the nodes, by API address.
 type Nodes = BTreeMap<String, GetStatusResponse>;
@@ -39,10 +39,10 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &StatusArguments) ->
 async fn show(options: &GlobalOptions) -> CliResult {
     let admin = options.admin()?;
     let status = admin.cluster_status().await?;
-    let nodes = admin.node_statuses(&status).await;
-    let (mut problems, mut warnings) = (status.problems(), Vec::new());
+    let (nodes, mut warnings) =
+        tokio::join!(admin.node_statuses(&status), stable_addresses::warnings(&admin, &status));
+    let mut problems = problems(&status, &nodes);
     for report in nodes.values() {
-        problems.extend(report.failures.iter().map(|text| format!("{}: {text}", report.node)));
         warnings.extend(report.warnings.iter().map(|text| (report.node.clone(), text.clone())));
     }
     warnings.extend(groups(&status).filter_map(|group| {
@@ -75,6 +75,15 @@ async fn show(options: &GlobalOptions) -> CliResult {
         warnings.iter().for_each(|(node, text)| output::warning(format!("{node}: {text}")));
     }
     if problems.is_empty() { Ok(()) } else { Err(CliError::unhealthy(problems.join("; "))) }
+}
+
+/// Returns the failed checks of all groups and nodes.
+pub(crate) fn problems(status: &ClusterStatus, nodes: &Nodes) -> Vec<String> {
+    let mut problems = status.problems();
+    for report in nodes.values() {
+        problems.extend(report.failures.iter().map(|text| format!("{}: {text}", report.node)));
+    }
+    problems
 }
 
 /// Reports the topics whose copies store different placements, in the broker groups that have a leader.

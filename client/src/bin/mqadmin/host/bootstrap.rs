@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use mq_client::admin::{Admin, MemberGroup};
 use mq_protocol::cluster::UserType;
-use tokio::net::TcpStream;
 
 use super::directory::{self, ADMINISTRATOR, Directory, ENVIRONMENT, MANIFEST};
 use super::settings::Settings;
@@ -13,11 +12,8 @@ use crate::files::at;
 use crate::options::GlobalOptions;
 use crate::progress::Progress;
 use crate::security::SecurityOptions;
-use crate::{init, output};
+use crate::{init, output, stable_addresses, status};
 
-pub(super) const DEFAULT_TIME_LIMIT: Duration = Duration::from_secs(120);
-const STABLE_ADDRESSES: &str = "CLASSIC_ADDRESS";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(
@@ -44,8 +40,12 @@ pub(super) async fn run(
         }
         wait("a healthy cluster", deadline, async || check_health(&admin, &directory).await).await?;
         for (group, address) in &directory.manifest.stable_addresses {
-            wait(&format!("the stable address {address}"), deadline, async || connect(address).await).await?;
-            admin.put_kv(STABLE_ADDRESSES, group, address.clone(), None).await?;
+            // Routes with an unreachable address would cut off every remoting client.
+            wait(&format!("the stable address {address}"), deadline, async || {
+                stable_addresses::connect(address).await
+            })
+            .await?;
+            admin.put_kv(stable_addresses::NAMESPACE, group, address.clone(), None).await?;
             output::note(format!("{group}: published the stable address {address}"));
         }
         Ok(())
@@ -101,20 +101,6 @@ async fn check_health(admin: &Admin, directory: &Directory) -> CliResult {
             return Err(CliError::unavailable(format!("{name} has not registered")));
         }
     }
-    let mut problems = status.problems();
-    for report in admin.node_statuses(&status).await.into_values() {
-        problems.extend(report.failures.iter().map(|text| format!("{}: {text}", report.node)));
-    }
+    let problems = status::problems(&status, &admin.node_statuses(&status).await);
     if problems.is_empty() { Ok(()) } else { Err(CliError::unavailable(problems.join("; "))) }
-}
-
-/// Routes with an unreachable address would cut off every remoting client.
-async fn connect(address: &str) -> CliResult {
-    let result = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    let stream = result.map_err(|_| CliError::unavailable("no response"))?.map_err(CliError::unavailable)?;
-    // A broker waits for a request, whereas a load balancer without a backend closes the connection.
-    match tokio::time::timeout(RETRY_INTERVAL, stream.peek(&mut [0])).await {
-        Ok(_) => Err(CliError::unavailable("the connection does not reach a broker")),
-        Err(_) => Ok(()),
-    }
 }

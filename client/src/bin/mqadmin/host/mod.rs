@@ -14,9 +14,12 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use self::directory::{DEFAULT_DIRECTORY, Directory};
+use self::ssh::Services;
 use crate::error::{CliError, CliResult};
 use crate::options::{GlobalOptions, time_limit};
 use crate::{certificates, init, output};
+
+const BOOTSTRAP_TIME_LIMIT: &str = "2m";
 
 #[derive(Debug, Args)]
 pub(crate) struct HostArguments {
@@ -34,13 +37,16 @@ enum HostCommand {
         /// Only these hosts, and no bootstrap [default: all]
         #[arg(value_name = "HOST", value_delimiter = ',', value_parser = init::parse_host)]
         hosts: Vec<String>,
+        /// Start no server and do not bootstrap, for example to restore a backup first
+        #[arg(long)]
+        no_start: bool,
         #[command(flatten)]
         installer: ssh::Installer,
     },
     /// Create the administrator of a new cluster, wait until it is healthy, and publish its stable addresses
     Bootstrap {
         /// Time limit; run the command again to resume
-        #[arg(long, value_name = "TIME", default_value = "2m", value_parser = time_limit)]
+        #[arg(long, value_name = "TIME", default_value = BOOTSTRAP_TIME_LIMIT, value_parser = time_limit)]
         within: Duration,
     },
     /// Write the settings and certificate of a new or renamed host, and start its servers over ssh
@@ -64,14 +70,21 @@ pub(crate) async fn run(options: GlobalOptions, arguments: HostArguments) -> Cli
     }
     let mut hosts: Vec<_> = directory.members().map(|host| host.name.clone()).collect();
     let text = match arguments.command {
-        HostCommand::Install { hosts: named, installer } => {
-            let bootstraps = named.is_empty() && directory.manifest.is_new;
+        HostCommand::Install { hosts: named, no_start, installer } => {
+            let bootstraps = named.is_empty() && directory.manifest.is_new && !no_start;
             if !named.is_empty() {
                 hosts = named;
             }
-            installer.install(&directory, &hosts, false).await?;
+            installer
+                .install(&directory, &hosts, if no_start { Services::Leave } else { Services::Start })
+                .await?;
             if bootstraps {
-                bootstrap::run(&options, directory, bootstrap::DEFAULT_TIME_LIMIT).await?
+                bootstrap::run(
+                    &options,
+                    directory,
+                    time_limit(BOOTSTRAP_TIME_LIMIT).map_err(CliError::usage)?,
+                )
+                .await?
             } else {
                 format!("Installed {}.", hosts.join(", "))
             }

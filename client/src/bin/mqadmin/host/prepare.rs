@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 
 use super::directory::{self, Directory, Host, KEEPALIVED, PENDING, Pending};
 use super::settings::{Role, Settings};
-use super::ssh::Installer;
+use super::ssh::{Installer, Services};
 use crate::certificates::{self, PUBLIC_MODE};
 use crate::error::{CliError, CliResult};
 use crate::files::{self, at};
@@ -37,7 +37,7 @@ pub(super) struct Prepare {
 impl Prepare {
     pub(super) async fn run(self, directory: Directory) -> CliResult<String> {
         let Self { host, replaces, renames, like, no_ssh, installer } = self;
-        let restart = renames.is_some();
+        let services = if renames.is_some() { Services::Restart } else { Services::Start };
         let change = replaces.map(Pending::Replaces).or(renames.map(Pending::Renames));
         let change = change.unwrap_or(Pending::Like(like.unwrap_or_default()));
         let swap = |host: &str| directory::command(&directory.path, &format!("swap {host}"));
@@ -63,7 +63,7 @@ impl Prepare {
                 swap(&host)
             ));
         }
-        installer.install(&updated, std::slice::from_ref(&host), restart).await?;
+        installer.install(&updated, std::slice::from_ref(&host), services).await?;
         Ok(format!("{host} is prepared. Next: {}", swap(&host)))
     }
 }

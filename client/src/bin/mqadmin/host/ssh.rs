@@ -26,6 +26,14 @@ const PACKAGES: [(&str, &str); 3] = [
     ("gz", "tar -xf raftmq.gz --no-same-owner --strip-components 1; sh ./install.sh"),
 ];
 
+/// What an installation does to a host's services.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Services {
+    Leave,
+    Start,
+    Restart,
+}
+
 #[derive(Debug, Args)]
 pub(super) struct Installer {
     /// Install this .deb, .rpm or .tar.gz first
@@ -37,11 +45,16 @@ pub(super) struct Installer {
 }
 
 impl Installer {
-    /// Installs the hosts' files and starts their servers. A host that fails does not hold up the others.
-    pub(super) async fn install(&self, directory: &Directory, names: &[String], restart: bool) -> CliResult {
+    /// Installs the hosts' files. A host that fails does not hold up the others.
+    pub(super) async fn install(
+        &self,
+        directory: &Directory,
+        names: &[String],
+        services: Services,
+    ) -> CliResult {
         let script = |name: &String| {
             let host = directory.host(name)?;
-            Ok(copy_script(directory, host, self.overwrite)? + &start_script(host, restart))
+            Ok(copy_script(directory, host, self.overwrite)? + &start_script(host, services))
         };
         let mut result = Ok(());
         for (name, script) in names.iter().zip(names.iter().map(script).collect::<CliResult<Vec<_>>>()?) {
@@ -109,17 +122,19 @@ fn copy_script(directory: &Directory, host: &Host, overwrite: bool) -> CliResult
     Ok(script + &format!("install_files {overwrite}\n"))
 }
 
-fn start_script(host: &Host, restart: bool) -> String {
-    let mut script = String::new();
+fn start_script(host: &Host, services: Services) -> String {
+    let (mut script, starts) = (String::new(), services != Services::Leave);
     for server in &host.servers {
         let name = server.role.name();
         script += &format!("allow_data_dir {name} {}\n", quote(server.data()));
-        if restart {
+        if services == Services::Restart {
             script += &format!("stop_when_safe {name} {}\n", quote(&server.probe_address()));
         }
-        script += &format!("start {name}\n");
+        if starts {
+            script += &format!("start {name}\n");
+        }
     }
-    script + if host.path.join(KEEPALIVED).exists() { "start keepalived\n" } else { "" }
+    script + if starts && host.path.join(KEEPALIVED).exists() { "start keepalived\n" } else { "" }
 }
 
 /// The script goes to standard input, because it contains a private key. In braces, none of it runs unless all arrives.

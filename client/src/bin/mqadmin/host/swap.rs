@@ -86,7 +86,7 @@ impl Swap {
                     let (node, raft_address) = (node.to_owned(), raft_address.to_owned());
                     let replacement =
                         Replacement { old: old.node_id, node, raft_address, within: self.within };
-                    admin.replace_member(group, &replacement, join::reporter(name)).await?;
+                    admin.replace_member(group, &replacement, join::reporter(name, true)).await?;
                     join::await_registration(admin, group, old.node_id, false).await;
                     Ok(())
                 };
