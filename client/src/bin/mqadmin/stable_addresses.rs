@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mq_client::admin::{Admin, ClusterStatus, GroupView};
+use mq_client::admin::{Admin, AdminError, ClusterStatus, GroupView};
 use tokio::net::TcpStream;
 
 use crate::error::{CliError, CliResult};
@@ -16,8 +16,12 @@ pub(crate) async fn warnings(admin: &Admin, status: &ClusterStatus) -> Vec<(Stri
     if status.name_group.as_ref().and_then(GroupView::leader).is_none() {
         return Vec::new();
     }
-    // A user may be allowed to see the status but not the key-value store.
-    let entries = admin.list_kv(NAMESPACE).await.unwrap_or_default().entries;
+    let entries = match admin.list_kv(NAMESPACE).await {
+        Ok(listing) => listing.entries,
+        // A user may be allowed to see the status but not the key-value store.
+        Err(AdminError::Refused(_)) => return Vec::new(),
+        Err(error) => return vec![("stable addresses were not checked".to_owned(), error.to_string())],
+    };
     let entry = |group: &GroupView| entries.iter().find(|entry| entry.key == group.name);
     let is_used = status.broker_groups.iter().any(|group| entry(group).is_some());
     let checks = status.broker_groups.iter().filter(|_| is_used).map(|group| async move {
