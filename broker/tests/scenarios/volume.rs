@@ -72,7 +72,8 @@ async fn a_broker_survives_another_program_taking_its_headroom() {
     wait_until_formed(std::slice::from_ref(&config)).await;
     wait_until("the broker is serving", async || code(&client.send(message("t", "0")).await.status) == OK)
         .await;
-    let filler = std::fs::File::create(volume.join("filler")).expect("a file");
+    let filler =
+        std::fs::File::options().create(true).append(true).open(volume.join("filler")).expect("a file");
     wait_until("the headroom is used up", async || {
         let stats = rustix::fs::statvfs(&volume).expect("statvfs");
         let excess = (stats.f_bavail * stats.f_frsize).saturating_sub(900 << 10);
