@@ -22,15 +22,17 @@ impl CommitLog {
         self.shared().config.segment_size
     }
 
-    /// Returns how many offsets after the last frame of the sealed segment at `base` are unused. Does no I/O.
+    /// Returns how many offsets an early seal has left unused in the sealed segment at `base`. Does no I/O.
     #[doc(hidden)]
     #[must_use]
     pub fn unused_bytes(&self, base: LogOffset) -> u64 {
         let segment = self.shared().tail.lock().index.segment(base);
-        segment.map_or(0, |(_, _, end)| (base.0 + self.segment_size()).saturating_sub(end.0))
+        let gap = segment.map_or(0, |(_, _, end)| (base.0 + self.segment_size()).saturating_sub(end.0));
+        // A segment that had no room for the next frame counts as full.
+        if gap < u64::from(self.shared().config.frame_limit) { 0 } else { gap }
     }
 
-    /// Returns the size of the frames in all segments. Does no I/O.
+    /// Returns the log's size without [`Self::unused_bytes`]. Does no I/O.
     #[doc(hidden)]
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
