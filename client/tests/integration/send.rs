@@ -150,14 +150,19 @@ async fn a_send_that_expires_in_the_queue_reports_what_held_it_up() {
         let mock = MockCluster::start();
         mock.script([busy.clone()]);
         mock.script(vec![later; 1_000]);
-        let builder = mock.client().producer().preserve_order(true).timeout(Duration::from_secs(2));
-        let producer = builder.build().expect("valid settings");
-        // Each message fills a request.
-        let large = || message(&"x".repeat(300_000));
-        let (_, last) = tokio::join!(biased;
-            futures::future::join_all((0..8).map(|_| producer.send(large()))),
-            producer.send_within(large(), Duration::from_millis(1_500))
-        );
+        let builder = mock.client().producer().preserve_order(true).requests_in_flight(1);
+        let producer = builder.timeout(Duration::from_secs(60)).build().expect("valid settings");
+        let queued = async {
+            // The retry shows that the first rejection has arrived.
+            while mock.sends().len() < 2 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            producer.send_within(message("b"), Duration::from_millis(1_500)).await
+        };
+        let last = tokio::select! {
+            first = producer.send(message("a")) => panic!("the first send ended: {first:?}"),
+            last = queued => last,
+        };
         let NotStored::Unavailable(cause) = not_stored(last) else { panic!("the send was rejected") };
         assert_eq!(
             (cause.code(), matches!(cause, Cause::Deadline { .. })),
