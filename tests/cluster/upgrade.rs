@@ -9,8 +9,8 @@ use std::thread::{JoinHandle, sleep};
 use std::time::Duration;
 
 use mq_tests::{
-    Background, Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, bin_dir_from, command, wait_for,
-    wait_until,
+    Background, Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, bin_dir_from, command, read,
+    wait_for, wait_until,
 };
 use serde_json::Value;
 
@@ -20,8 +20,10 @@ const BASE_LEVEL: u64 = mq_protocol::feature_level::BASE as u64;
 const NEW_LEVEL: u64 = mq_protocol::feature_level::LATEST as u64;
 const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 const INVISIBLE_SECONDS: u64 = 10;
+/// On a slow machine, an ordered consumer would otherwise fall ever further behind its producer.
+const BACKLOG_MAX: u64 = 50;
 
-/// About ten messages per second on one topic. It runs `mqadmin`, so that the old client is tested too.
+/// Up to ten messages per second on one topic. It runs `mqadmin`, so that the old client is tested too.
 struct Traffic {
     topic: &'static str,
     producer: Background,
@@ -42,8 +44,13 @@ impl Traffic {
         let consumer = cluster.spawn_admin(consumer, &format!("consumer-{topic}"), &receive);
         let (sent, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let (mut input, counter, stopped) = (producer.take_stdin(), Arc::clone(&sent), Arc::clone(&stop));
+        let output = consumer.stdout_file();
         let feeder = std::thread::spawn(move || {
-            while !stopped.load(SeqCst) && writeln!(input, "{}", counter.fetch_add(1, SeqCst) + 1).is_ok() {
+            while !stopped.load(SeqCst) {
+                let has_room = counter.load(SeqCst) < read(&output).lines().count() as u64 + BACKLOG_MAX;
+                if has_room && writeln!(input, "{}", counter.fetch_add(1, SeqCst) + 1).is_err() {
+                    return;
+                }
                 sleep(Duration::from_millis(100));
             }
         });
@@ -163,7 +170,7 @@ impl Upgrade {
         self.cluster.start_node(&broker, None);
     }
 
-    /// Waits until every consumer has received a message that is sent a second from now.
+    /// Waits until every consumer has received the tenth message that is sent from now.
     fn wait_for_progress(&self) {
         let targets: Vec<_> = self.traffic.iter().map(|traffic| traffic.sent.load(SeqCst) + 10).collect();
         for (traffic, target) in self.traffic.iter().zip(targets) {

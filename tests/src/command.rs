@@ -86,9 +86,14 @@ impl Background {
         self.child.stdin.take().expect("the standard input was already taken")
     }
 
+    /// Returns the file that receives the standard output.
+    pub fn stdout_file(&self) -> PathBuf {
+        self.files.with_extension("out")
+    }
+
     /// Returns the standard output so far, without an incomplete last line.
     pub fn stdout(&self) -> String {
-        let mut text = read(self.files.with_extension("out"));
+        let mut text = read(self.stdout_file());
         text.truncate(text.rfind('\n').map_or(0, |end| end + 1));
         text
     }
