@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use mq_protocol::v2;
@@ -27,6 +27,8 @@ const ROTATED_PER_BATCH: usize = 4 * REQUEST_MESSAGES_MAX;
 const PIPELINE_AFTER: Duration = Duration::from_millis(2);
 /// How often a batch yields to the tasks that are still adding messages to it.
 const YIELDS_MAX: usize = 4;
+/// A rejected batch is retried more often than this, so an older rejection no longer blocks its queue.
+const BUSY_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The topic of the queue that the unordered messages of all topics share.
 pub(super) static ALL_TOPICS: v2::Resource =
@@ -34,12 +36,23 @@ pub(super) static ALL_TOPICS: v2::Resource =
 
 /// Resolves the race between the sender task sending a message and its caller timing out.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Claim(Arc<AtomicBool>);
+pub(crate) struct Claim(Arc<ClaimState>);
+
+#[derive(Debug, Default)]
+struct ClaimState {
+    taken: AtomicBool,
+    blocked_by: OnceLock<Arc<Cause>>,
+}
 
 impl Claim {
     /// Returns `true` for the first caller only.
     pub(crate) fn take(&self) -> bool {
-        !self.0.swap(true, Ordering::AcqRel)
+        !self.0.taken.swap(true, Ordering::AcqRel)
+    }
+
+    /// Returns the rejection that blocked the message's queue shortly before its deadline.
+    pub(crate) fn blocked_by(&self) -> Option<Cause> {
+        self.0.blocked_by.get().map(|cause| Cause::clone(cause))
     }
 }
 
@@ -145,7 +158,7 @@ impl PendingSend {
 
     /// Undoes [`Self::take`] for a message that was certainly not stored.
     pub(crate) fn release(&self) {
-        self.claim.0.store(false, Ordering::Release);
+        self.claim.0.taken.store(false, Ordering::Release);
     }
 
     /// Claims the message for sending. Returns `false` if its deadline has passed or its caller timed out.
@@ -319,6 +332,18 @@ impl BatchQueue {
         let mut state = self.state.lock();
         for pending in rest.into_iter().rev() {
             state.pending.push_front(pending);
+        }
+    }
+
+    /// Records the latest "busy" rejection as the cause for the messages that expire soon after it, here or in `batch`.
+    pub(crate) fn mark_blocked(&self, batch: &[PendingSend]) {
+        let recent = self.window.last_busy.lock().clone().filter(|(at, _)| at.elapsed() < BUSY_AGE_MAX);
+        let Some((at, cause)) = recent else { return };
+        let state = self.state.lock();
+        for pending in
+            state.pending.iter().chain(batch).filter(|pending| pending.deadline <= at + BUSY_AGE_MAX)
+        {
+            pending.claim.0.blocked_by.get_or_init(|| Arc::clone(&cause));
         }
     }
 

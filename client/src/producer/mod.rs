@@ -112,8 +112,6 @@ pub(crate) struct Shared {
     /// The topic of the first unordered message, and whether a later one had another.
     first_topic: OnceLock<v2::Resource>,
     several_topics: AtomicBool,
-    /// The time, topic and cause of the latest "busy" rejection. It explains the sends that expire in the queue behind it.
-    last_busy: Mutex<Option<(tokio::time::Instant, v2::Resource, Cause)>>,
 }
 
 /// Fair: granted in request order.
@@ -241,7 +239,6 @@ impl ProducerBuilder {
                 affinities: Mutex::default(),
                 first_topic: OnceLock::new(),
                 several_topics: AtomicBool::new(false),
-                last_busy: Mutex::default(),
             }),
         })
     }

@@ -62,6 +62,10 @@ pub(crate) async fn send_batch(producer: &Arc<Shared>, queue: &BatchQueue, reque
 async fn take_sequences(queue: &BatchQueue, request: &[PendingSend]) -> Option<(u64, usize)> {
     let (needed, wanted) =
         (request.first().map_or(1, PendingSend::count), request.iter().map(PendingSend::count).sum());
+    if let Some(sequences) = queue.window.try_take(needed, wanted) {
+        return Some(sequences);
+    }
+    queue.mark_blocked(request);
     tokio::time::timeout(WINDOW_WAIT, queue.window.take(needed, wanted)).await.ok()
 }
 
@@ -285,7 +289,7 @@ impl<'a> BatchSender<'a> {
             return Next::Now;
         }
         let mut next = Next::Now;
-        let mut kept = Vec::new();
+        let (mut kept, mut busy) = (Vec::new(), None);
         for (sequence, mut pending) in request {
             let (entries, code, text) = results.next_send(pending.count());
             let cause = cause(code, &text, &metadata);
@@ -304,8 +308,7 @@ impl<'a> BatchSender<'a> {
                 }
                 StatusClass::NotLeader => next = Next::Redirect(metadata.clone()),
                 StatusClass::Busy => {
-                    *self.producer.last_busy.lock() =
-                        Some((Instant::now(), pending.topic().clone(), cause.clone()));
+                    busy.get_or_insert_with(|| cause.clone());
                     next = Next::Backoff;
                 }
                 StatusClass::Unknown => {
@@ -319,6 +322,10 @@ impl<'a> BatchSender<'a> {
             }
             self.last_error = cause;
             kept.push((sequence, pending));
+        }
+        if let Some(cause) = busy {
+            *self.queue.window.last_busy.lock() = Some((Instant::now(), Arc::new(cause)));
+            self.queue.mark_blocked(&[]);
         }
         self.requeue(kept);
         next

@@ -17,8 +17,6 @@ use crate::message::{BODY_BYTES_MAX, Message, Release};
 
 /// How long past its deadline a send waits for the sender task, which is late only if the machine is stalled.
 const GRACE: Duration = Duration::from_millis(500);
-/// A rejected batch is retried more often than this, so an older rejection no longer holds up its queue.
-const BUSY_AGE_MAX: Duration = Duration::from_secs(1);
 /// A larger send is compressed on a blocking thread, so that it does not hold up other tasks.
 const INLINE_COMPRESSION_BYTES_MAX: usize = 64 * 1024;
 
@@ -119,17 +117,7 @@ impl Shared {
         }
         .map_err(not_stored)?;
         drop(order_lock);
-        let mut result = wait(outcome, claim, deadline, timeout, message_id).await;
-        if let Err(SendError::NotStored {
-            why: NotStored::Unavailable(cause @ Cause::Deadline { .. }), ..
-        }) = &mut result
-            && let Some((at, busy_topic, rejection)) = &*self.last_busy.lock()
-            && *at + BUSY_AGE_MAX >= deadline
-            && *busy_topic == topic
-        {
-            cause.clone_from(rejection);
-        }
-        result
+        wait(outcome, claim, deadline, timeout, message_id).await
     }
 
     /// Reserves space in the send buffer.
@@ -193,28 +181,23 @@ async fn wait(
     timeout: Duration,
     message_id: String,
 ) -> Result<Stored, SendError> {
+    let expired = Cause::Deadline { after: timeout };
+    let not_stored = |cause| SendError::NotStored {
+        why: NotStored::Unavailable(claim.blocked_by().unwrap_or(cause)),
+        message_id: message_id.clone(),
+    };
     let cause = match timeout_at(deadline, &mut outcome).await {
         Ok(Ok(outcome)) => return outcome,
-        Ok(Err(_)) => {
-            // The sender task drops a message that expires in the queue.
-            let cause =
-                if Instant::now() < deadline { Cause::Closed } else { Cause::Deadline { after: timeout } };
-            // The receiver has completed and must not be polled again.
-            return Err(match claim.take() {
-                true => SendError::NotStored { why: NotStored::Unavailable(cause), message_id },
-                false => SendError::Unknown { message_id, cause },
-            });
-        }
-        Err(_) => Cause::Deadline { after: timeout },
-    };
-    if claim.take() {
+        Ok(Err(_)) if Instant::now() < deadline => Cause::Closed,
+        // The sender task drops a message that expires in the queue.
+        Ok(Err(_)) => expired,
         // The message is still queued and can no longer be sent.
-        return Err(SendError::NotStored { why: NotStored::Unavailable(cause), message_id });
-    }
-    match tokio::time::timeout(GRACE, outcome).await {
-        Ok(Ok(outcome)) => outcome,
-        // The message has meanwhile moved to the queue of another broker group.
-        _ if claim.take() => Err(SendError::NotStored { why: NotStored::Unavailable(cause), message_id }),
-        _ => Err(SendError::Unknown { message_id, cause }),
-    }
+        Err(_) if claim.take() => return Err(not_stored(expired)),
+        Err(_) => match tokio::time::timeout(GRACE, outcome).await {
+            Ok(Ok(outcome)) => return outcome,
+            // The message may meanwhile have moved to the queue of another broker group.
+            _ => expired,
+        },
+    };
+    Err(if claim.take() { not_stored(cause) } else { SendError::Unknown { message_id, cause } })
 }

@@ -9,9 +9,13 @@
 //! The broker keeps results only from the floor up, so a sequence that may be retried must pin the floor.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::error::Cause;
 
 /// Number of sequences, starting at the floor, whose results the broker keeps.
 pub(crate) const WINDOW: u64 = 1_024;
@@ -20,6 +24,8 @@ pub(crate) const WINDOW: u64 = 1_024;
 pub(crate) struct Window {
     state: Mutex<State>,
     moved: Notify,
+    /// The latest "busy" rejection. Its batch keeps its sequences, and can therefore block the queues of other topics.
+    pub(crate) last_busy: Mutex<Option<(Instant, Arc<Cause>)>>,
 }
 
 #[derive(Debug)]
@@ -31,7 +37,11 @@ struct State {
 
 impl Default for Window {
     fn default() -> Self {
-        Self { state: Mutex::new(State { floor: 1, settled: VecDeque::new() }), moved: Notify::new() }
+        Self {
+            state: Mutex::new(State { floor: 1, settled: VecDeque::new() }),
+            moved: Notify::new(),
+            last_busy: Mutex::default(),
+        }
     }
 }
 
@@ -47,7 +57,7 @@ impl Window {
         }
     }
 
-    fn try_take(&self, needed: usize, wanted: usize) -> Option<(u64, usize)> {
+    pub(crate) fn try_take(&self, needed: usize, wanted: usize) -> Option<(u64, usize)> {
         let mut state = self.state.lock();
         let used = state.settled.len();
         let count = wanted.min((WINDOW as usize).saturating_sub(used));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::mock::clock::simulate_time;
 use crate::mock::{GROUP, MockCluster, Step, TOPIC};
+use futures::future::join_all;
 use mq_client::{Cause, ConfigError, InvalidMessage, Message, NotStored, Producer, SendError};
 use tokio::time::Instant;
 
@@ -170,6 +171,49 @@ async fn a_send_that_expires_in_the_queue_reports_what_held_it_up() {
             "{cause}"
         );
     }
+}
+
+#[tokio::test]
+async fn queued_sends_of_several_topics_all_report_the_rejection() {
+    simulate_time();
+    let mock = MockCluster::start();
+    mock.script(vec![Step::Reject(42_900, None); 1_000]);
+    let builder = mock.client().producer().preserve_order(true);
+    let producer = builder.timeout(Duration::from_secs(60)).build().expect("valid settings");
+    let messages = || ["one", "two", "three"].map(|topic| Message::new(topic, "a"));
+    let queued = async {
+        while mock.sends().len() < 20 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        join_all(messages().map(|message| producer.send_within(message, Duration::from_secs(3)))).await
+    };
+    let results = tokio::select! {
+        first = join_all(messages().map(|message| producer.send(message))) => panic!("ended: {first:?}"),
+        results = queued => results,
+    };
+    for why in results.into_iter().map(not_stored) {
+        assert!(matches!(&why, NotStored::Unavailable(cause) if cause.code() == Some(42_900)), "{why:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_send_that_gets_no_sequence_reports_the_rejection_that_fills_the_window() {
+    simulate_time();
+    let mock = MockCluster::start();
+    mock.script(vec![Step::Reject(42_900, None); 10_000]);
+    let builder = mock.client().producer().requests_in_flight(16);
+    let producer = builder.timeout(Duration::from_secs(600)).build().expect("valid settings");
+    let queued = async {
+        while mock.sends().len() < 40 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        producer.send_within(Message::new("other", "b"), Duration::from_secs(3)).await
+    };
+    let why = tokio::select! {
+        _ = join_all((0..1_024).map(|_| producer.send(message("a")))) => panic!("the first sends ended"),
+        last = queued => not_stored(last),
+    };
+    assert!(matches!(&why, NotStored::Unavailable(cause) if cause.code() == Some(42_900)), "{why:?}");
 }
 
 #[tokio::test]
