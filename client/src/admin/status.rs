@@ -86,12 +86,6 @@ impl GroupView {
             let node = &view.member.node;
             match &view.status {
                 Err(reason) => problems.push(format!("{}: {node} is unreachable: {reason}", self.name)),
-                Ok(status)
-                    if !status.waiting_for.is_empty()
-                        && let Some(progress) = self.snapshot_progress(view.member.node_id) =>
-                {
-                    problems.push(format!("{}: {node} {progress}", self.name));
-                }
                 Ok(status) => {
                     let found = self.member_problems(&view.member, status).into_iter();
                     problems.extend(found.map(|problem| format!("{}: {node} {problem}", self.name)));
@@ -112,7 +106,12 @@ impl GroupView {
             let view = self.members.iter().find(|view| view.member.node_id == id && view.status.is_ok())?;
             Some(view.member.node.clone())
         };
-        health::of_member(status, member.voter, responding).into_iter().map(|finding| finding.text).collect()
+        let is_waiting = status.state != "stopped" && !status.waiting_for.is_empty();
+        let text = |finding: health::Finding| match self.snapshot_progress(member.node_id) {
+            Some(progress) if is_waiting && finding.check == health::Check::Serving => progress,
+            _ => finding.text,
+        };
+        health::of_member(status, member.voter, responding).into_iter().map(text).collect()
     }
 }
 
@@ -371,8 +370,15 @@ mod tests {
         let snapshot = leader.status.as_mut().expect("responds").snapshots.push_mut(Default::default());
         (new.member.node_id, snapshot.node_id, snapshot.copied_bytes, snapshot.total_bytes) =
             (7, 7, 1 << 20, 4 << 20);
-        let group = GroupView { name: "a".into(), members: vec![leader, new] };
-        assert_eq!(group.problems(), ["a: b4 is catching up: 1.0 MiB of 4.0 MiB of a snapshot"]);
+        let mut group = GroupView { name: "a".into(), members: vec![leader, new] };
+        let progress = "a: b4 is catching up: 1.0 MiB of 4.0 MiB of a snapshot";
+        assert_eq!(group.problems(), [progress]);
+
+        group.members[1].status.as_mut().expect("responds").name_server_error = "timeout".into();
+        assert_eq!(group.problems(), [progress, "a: b4 cannot reach the name servers: timeout"]);
+        let status = group.members[1].status.as_mut().expect("responds");
+        (status.state, status.waiting_for) = ("stopped".into(), "fsync failed".into());
+        assert_eq!(group.problems()[0], "a: b4 is stopped: fsync failed");
     }
 
     #[test]
