@@ -161,6 +161,7 @@ fn changes_are_guarded(cluster: &Cluster, admin: &Browser) {
     let fields = between(&preview, "type=\"hidden\" name=\"", '>')
         .map(|field| field.replace("\" value", "").replace('"', ""));
     let reset = format!("POST /consumer/reset {}", Vec::from_iter(fields).join("&"));
+    assert!(admin.expect(400, &reset.replace("advance=", "other=")).contains("out of date"));
     assert!(admin.expect(200, &reset).contains("has subscribed"));
     admin.expect(303, &format!("POST /users/new user=newcomer&password={PASSWORD}"));
     for (change, confirmation) in [

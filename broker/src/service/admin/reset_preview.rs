@@ -47,7 +47,14 @@ impl QueueMove {
         self.target.min(self.end - self.acknowledged).saturating_sub(self.current)
     }
 
-    /// Returns whether both are upper bounds, because the acknowledged messages may lie on either side of the target.
+    /// Returns how far the offset moves forward, with and without the acknowledged messages beyond it. Only a rewind
+    /// raises either, whereas [`Self::skipped`] also grows with new messages.
+    pub(crate) fn advances(&self) -> [u64; 2] {
+        [self.current, self.current + self.acknowledged].map(|from| self.target.saturating_sub(from))
+    }
+
+    /// Returns whether the repeated and skipped counts are upper bounds, because the acknowledged messages may lie on
+    /// either side of the target.
     pub(crate) fn is_estimate(&self) -> bool {
         self.acknowledged > 0 && self.current < self.target && self.target < self.end
     }
@@ -109,6 +116,16 @@ impl AdminService {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rewind_that_keeps_the_consumer_offset_raises_an_advance() {
+        let advances = |broker_offset, lag| {
+            QueueMove::new(&QueueLag { broker_offset, lag, ..Default::default() }, 100).advances()
+        };
+        assert_eq!(advances(100, 1), [100, 1]);
+        assert_eq!(advances(150, 51), [100, 1], "new messages");
+        assert_eq!(advances(100, 100), [100, 100], "a rewind");
+    }
 
     #[test]
     fn messages_acknowledged_beyond_the_consumer_offset_are_repeated_and_not_skipped() {

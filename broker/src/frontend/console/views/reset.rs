@@ -1,7 +1,7 @@
 //! Resets a consumer group's offsets in a topic, after a preview.
 //!
 //! The preview's form carries a store time for each broker group and a digest of the offsets that it showed. Nothing is
-//! reset unless those times still lead to those offsets.
+//! reset unless those times still lead to those offsets, and no queue is further behind them than it was.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -96,9 +96,14 @@ fn digest(copies: &[CopyReset]) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-/// Returns how far the reset moves offsets forward. Consumption lowers it, and only a rewind raises it.
-fn advance(copies: &[CopyReset]) -> u64 {
-    copies.iter().flat_map(|copy| &copy.queues).map(|queue| queue.target.saturating_sub(queue.current)).sum()
+fn advances(copies: &[CopyReset]) -> impl Iterator<Item = u64> {
+    copies.iter().flat_map(|copy| &copy.queues).flat_map(QueueMove::advances)
+}
+
+/// Returns whether no queue advances further than in the preview, whose `advance` field is `shown`.
+fn is_within(shown: &str, mut advances: impl Iterator<Item = u64>) -> bool {
+    let mut limits = shown.split('.').map_while(|limit| limit.parse::<u64>().ok());
+    advances.all(|advance| limits.next().is_some_and(|limit| advance <= limit))
 }
 
 fn confirmation(session: &Session, group: &Resource, copies: &[CopyReset]) -> Markup {
@@ -132,7 +137,7 @@ fn confirmation(session: &Session, group: &Resource, copies: &[CopyReset]) -> Ma
     let fields = html! {
         @for copy in copies { input type="hidden" name={ "time_" (copy.broker_group) } value=(copy.time); }
         input type="hidden" name="preview" value=(digest(copies));
-        input type="hidden" name="advance" value=(advance(copies));
+        input type="hidden" name="advance" value={ @for advance in advances(copies) { (advance) "." } };
         p {
             "This moves " b { (label(group)) } " in " b { (session.params.text("topic")) } " to the new offsets below. "
             "Messages that arrive after this preview are not skipped. Whatever running consumers receive beyond those "
@@ -155,8 +160,7 @@ pub(super) async fn apply(session: &Session) -> Result<Outcome> {
     let outdated = || bad_request("nothing was reset, because the preview is out of date; check the new one");
     let time_in = |broker_group: &str| params.number(&format!("time_{broker_group}"))?.ok_or_else(outdated);
     let copies = session.admin.preview_reset(&session.long_context(), &request, &time_in).await?;
-    let skips_more = params.number::<u64>("advance")?.is_some_and(|shown| advance(&copies) > shown);
-    if skips_more || digest(&copies) != params.text("preview") {
+    if !is_within(params.text("advance"), advances(&copies)) || digest(&copies) != params.text("preview") {
         return Err(outdated());
     }
     let resets = Vec::from_iter(copies.iter().map(|copy| reset(session, &request, copy)));
@@ -207,4 +211,17 @@ fn caveats(copy: &CopyReset, response: &ResetOffsetResponse) -> Vec<String> {
         ));
     }
     notes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consumption_in_one_queue_does_not_hide_a_rewind_of_another() {
+        assert!(is_within("100.5.", [100, 5].into_iter()) && is_within("100.5.", [0, 4].into_iter()));
+        for shown in ["100.5.", "100.", "100.x.", ""] {
+            assert!(!is_within(shown, [0, 6].into_iter()), "{shown}");
+        }
+    }
 }
