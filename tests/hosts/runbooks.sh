@@ -20,6 +20,13 @@ check_virtual_ip_guards() {
   rejected "no interface eth9" mqadmin host install h1 --dir typo
   sed -i 's/eth9/eth0/; s/advert_int/advert/' typo/hosts/h1/keepalived.conf
   rejected "Unknown keyword 'advert'" mqadmin host install h1 --dir typo
+  # A second address in the block, which the installed file mentions in another role.
+  sed -i "s/advert/advert_int/; /^ *$NETWORK.101/a $NETWORK.1/24" typo/hosts/h1/keepalived.conf
+  ssh h1 "echo unicast_src_ip $NETWORK.1 >/etc/raftmq/keepalived.conf"
+  rejected "$NETWORK.1 is an address of this host" mqadmin host install h1 --dir typo
+  ssh h1 rm /etc/raftmq/keepalived.conf
+  sed -i "s|$NETWORK.1/24|\$VIP|" typo/hosts/h1/keepalived.conf
+  rejected "'\$VIP' in keepalived.conf is not an IP address" mqadmin host install h1 --dir typo
   ssh h1 test ! -e /etc/raftmq/broker.toml
 }
 

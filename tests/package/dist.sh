@@ -51,6 +51,16 @@ test_tarball() {
   "$work/root/opt/raftmq/bin/mqbroker" --version
 }
 
+# The unit removes the listed addresses from the host, so a peer must never be among them.
+test_virtual_ips() {
+  local block listed
+  for block in ' {\r\n  192.0.2.9/24 # x\r\n\r\n}\r' ' { 192.0.2.9 dev eth0 }' '\n{\n! x\n192.0.2.9 }' '_excluded{\n192.0.2.9\n}'; do
+    printf 'virtual_ipaddress%b\nunicast_peer {\n  192.0.2.1\n}\n' "$block" >"$work/keepalived.conf"
+    listed=$("$work/un packed/lib/raftmq/virtual-ips" list "$work/keepalived.conf")
+    [ "$listed" = 192.0.2.9 ] || fail "virtual_ipaddress$block lists '$listed'"
+  done
+}
+
 # The loader checks every symbol version, and with LD_BIND_NOW every symbol.
 test_old_glibc() {
   local program
@@ -143,6 +153,7 @@ done
 unset LD_LIBRARY_PATH
 export MQ_LOG=error
 test_tarball
+test_virtual_ips
 if [ -d "$work/glibc" ]; then test_old_glibc; fi
 test_rpm
 test_deb

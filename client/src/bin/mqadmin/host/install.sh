@@ -36,9 +36,15 @@ check_virtual_ips() {
     ip link show dev "$interface" >/dev/null 2>&1 ||
       fail "no interface $interface; correct keepalived.conf to one of: $(ip -o link | awk -F '[:@] *' '{ print $2 }' | xargs)"
   done
+  virtual_ips=$(dirname "$(readlink -f "$(command -v mqbroker)")")/../lib/raftmq/virtual-ips
+  need "$virtual_ips" "use --package"
+  wanted=$("$virtual_ips" list "$1") installed=""
+  [ -n "$wanted" ] || fail "keepalived.conf lists no virtual IP"
+  if [ -e keepalived.conf ]; then installed=$("$virtual_ips" list keepalived.conf); fi
   # keepalived deletes its addresses when it starts.
-  awk 'listed { print $1 } { listed = $1 == "virtual_ipaddress" }' "$1" | while read -r address; do
-    grep -qswF "$address" keepalived.conf || [ -z "$(ip -o address show to "${address%/*}")" ] ||
+  for address in $wanted; do
+    found=$(ip -o address show to "$address" 2>/dev/null) || fail "the virtual IP '$address' in keepalived.conf is not an IP address"
+    [ -z "$found" ] || echo "$installed" | grep -qxF "$address" ||
       fail "the virtual IP $address is an address of this host; choose an unused one"
   done
   # Version 1 has no such test.
