@@ -333,11 +333,10 @@ impl<'a> LeaderRequest<'a> {
     }
 }
 
-/// Describes a failed request. The message of a transport error names only the layer that noticed it.
+/// Describes a failed request.
 pub(crate) fn status_text(status: &tonic::Status) -> String {
-    match std::iter::successors(std::error::Error::source(status), |&error| error.source()).last() {
-        Some(cause) if cause.is::<tonic::TimeoutExpired>() => cause.to_string(),
-        Some(cause) => format!("the connection was lost: {cause}"),
+    match mq_protocol::transport::failure_text(status) {
+        Some(text) => text,
         None if status.message().is_empty() => format!("{:?}", status.code()),
         None => format!("{:?}: {}", status.code(), status.message()),
     }

@@ -59,11 +59,11 @@ pub fn request_not_sent(status: &tonic::Status) -> bool {
         .any(<dyn Error>::is::<tonic::ConnectError>)
 }
 
-/// Describes a failed request to another node. The message of a transport error names only the layer that noticed it.
+/// Describes a failed request to another node.
 #[doc(hidden)]
 pub fn failure_text(status: &tonic::Status) -> String {
-    match std::iter::successors(status.source(), |&error| error.source()).last() {
-        Some(cause) if !request_not_sent(status) => format!("the connection was lost: {cause}"),
+    match mq_protocol::transport::failure_text(status) {
+        Some(text) if !request_not_sent(status) => text,
         _ => status.message().to_owned(),
     }
 }

@@ -16,6 +16,8 @@ pub mod feature_level;
 pub mod headers;
 #[doc(hidden)]
 pub mod health;
+#[doc(hidden)]
+pub mod kv_namespaces;
 mod member;
 pub mod message;
 pub mod names;
@@ -29,6 +31,8 @@ pub mod signature;
 pub mod sql;
 pub mod token;
 pub mod topic_type;
+#[doc(hidden)]
+pub mod transport;
 
 pub use error::FormatError;
 // These enumerations are also stored in the log and used by the admin API, whichever protocol a client speaks.

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use mq_protocol::kv_namespaces;
 use mq_protocol::names::RETRY_PREFIX;
 use mq_protocol::plan::{INHERIT, READ, WRITE};
 use mq_protocol::predefined::{self, BENCHMARK_TOPIC, StoredCopy};
@@ -15,11 +16,11 @@ use serde_json::{Value, json};
 use crate::{Frame, Rejection, request, response, version};
 
 /// Key-value namespace: a broker group's name maps to the `host:port` that replaces its members' addresses in routes.
-pub const STABLE_ADDRESSES: &str = "CLASSIC_ADDRESS";
+pub const STABLE_ADDRESSES: &str = kv_namespaces::STABLE_ADDRESSES;
 /// Key-value namespace: a topic maps to its fixed write queues, such as `broker-a:4;broker-b:4`.
 pub const ORDER_TOPICS: &str = "ORDER_TOPIC_CONFIG";
 /// Key-value namespace: the broker groups whose write permission is masked in routes.
-pub const READ_ONLY_GROUPS: &str = "REMOTING_READ_ONLY";
+pub const READ_ONLY_GROUPS: &str = kv_namespaces::READ_ONLY_GROUPS;
 /// Key-value namespace: a [`member_key`] maps to that member's [`MemberPort`].
 pub const MEMBER_PORTS: &str = "REMOTING_PORT";
 /// Key-value namespace: a gateway's node name maps to its API address.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use mq_client::admin::{Admin, AdminError, ClusterStatus, GroupView};
+use mq_protocol::kv_namespaces::STABLE_ADDRESSES;
 use tokio::net::TcpStream;
 
 use crate::error::{CliError, CliResult};
 
-pub(crate) const NAMESPACE: &str = "CLASSIC_ADDRESS";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -16,7 +16,7 @@ pub(crate) async fn warnings(admin: &Admin, status: &ClusterStatus) -> Vec<(Stri
     if status.name_group.as_ref().and_then(GroupView::leader).is_none() {
         return Vec::new();
     }
-    let entries = match admin.list_kv(NAMESPACE).await {
+    let entries = match admin.list_kv(STABLE_ADDRESSES).await {
         Ok(listing) => listing.entries,
         // A user may be allowed to see the status but not the key-value store.
         Err(AdminError::Refused(_)) => return Vec::new(),

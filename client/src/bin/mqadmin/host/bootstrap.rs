@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use mq_client::admin::{Admin, MemberGroup};
 use mq_protocol::cluster::UserType;
+use mq_protocol::kv_namespaces::STABLE_ADDRESSES;
 
 use super::directory::{self, ADMINISTRATOR, Directory, ENVIRONMENT, MANIFEST};
 use super::settings::Settings;
@@ -45,7 +46,7 @@ pub(super) async fn run(
                 stable_addresses::connect(address).await
             })
             .await?;
-            admin.put_kv(stable_addresses::NAMESPACE, group, address.clone(), None).await?;
+            admin.put_kv(STABLE_ADDRESSES, group, address.clone(), None).await?;
             output::note(format!("{group}: published the stable address {address}"));
         }
         Ok(())

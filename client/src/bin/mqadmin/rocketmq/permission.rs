@@ -3,6 +3,7 @@
 use clap::Args;
 use mq_client::admin::KvChange;
 use mq_protocol::cluster::PutTopicRequest;
+use mq_protocol::kv_namespaces::READ_ONLY_GROUPS;
 use mq_protocol::plan::{Inventory, Scope, plan_topic};
 use serde_json::json;
 
@@ -11,9 +12,6 @@ use crate::error::CliResult;
 use crate::options::GlobalOptions;
 use crate::output;
 use crate::resources::{self, TOPIC};
-
-/// The key-value namespace of the broker groups that routes show as read-only to remoting clients.
-const READ_ONLY_GROUPS: &str = "REMOTING_READ_ONLY";
 
 #[derive(Debug, Args)]
 pub(crate) struct UpdateTopicPerm {
