@@ -41,6 +41,45 @@ await_node() {
     curl -sf "http://$1:9879/livez"; do sleep 1; done
 }
 
+# await_status TEXT
+await_status() {
+  local deadline=$((SECONDS + 60))
+  until mqadmin status >/run/status 2>&1 || true; grep -q "$1" /run/status; do
+    [ $SECONDS -lt $deadline ] || fail "status lacks '$1': $(</run/status)"
+    sleep 0.5
+  done
+}
+
+corrupt_every_copy() {
+  local data=/var/lib/raftmq/broker host offset output
+  step "one message is corrupt on every member"
+  mqadmin topic create --topic later --queues 1 --broker-group broker-a
+  for body in intact corrupted discarded; do mqadmin send --topic later --body $body; done
+  mqadmin verify
+  for host in h1 h2 h3; do
+    ssh $host systemctl stop raftmq-broker
+    # shellcheck disable=SC2029 # the path expands here
+    ssh $host "cd $data/broker-a/commitlog && file=\$(grep -l corrupted *) &&
+      printf X | dd of=\$file bs=1 conv=notrunc status=none seek=\$(grep -abo corrupted \$file | cut -d: -f1)"
+  done
+  for host in h1 h2 h3; do ssh $host systemctl start raftmq-broker; done
+  mqadmin --timeout 20s queryMsgByOffset -t later -b broker-a -i 0 -o 1 || true
+  await_status "is waiting for an intact copy"
+  offset=$(sed -n 's/.*log offsets \([0-9]*\) to.*/\1/p' /run/status)
+  host=$(sed -n 's/.* b\([123]\) is waiting for an intact copy.*/h\1/p' /run/status)
+  ssh "$host" systemctl stop raftmq-broker
+  if output=$(ssh "$host" mqbroker accept-data-loss --data $data --group broker-a --yes 2>&1); then fail "root discarded offset $offset"; fi
+  [[ $output == *"run this command as its owner"* ]] || fail "$output"
+  ssh "$host" systemctl start raftmq-broker
+  await_status "b1 is waiting for an intact copy.*b2 is waiting for an intact copy.*b3 is waiting for an intact copy"
+  follow recovery "Accept data loss"
+  grep -q discarded lost-h1.txt || fail "the dump lacks the later message"
+  await_health
+  mqadmin group create --group audit
+  expect "the remaining messages" intact "$(mqadmin receive --topic later --group audit --max 3 --wait 5s)"
+  mqadmin deleteTopic -t later
+}
+
 lose_cluster() {
   step "every host loses its disk"
   rename_host h2.example.net h2
@@ -60,6 +99,8 @@ mqadmin topic create --topic orders
 mqadmin group create --group billing
 mqadmin resetOffsetByTime -g billing -t orders -s now
 seq 300 | mqadmin send --topic orders
+corrupt_every_copy
+expect_intact 3
 follow backup "Take a backup"
 follow backup "Check a backup"
 follow backup "Restore one broker group"

@@ -232,8 +232,9 @@ impl RaftGroup {
         if running.is_some() && !inner.cx.stopped() {
             health::annotate(&inner.cx, &inner.health, &mut view);
         }
-        // A follower serves without the corrupt range.
-        let is_follower = view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
+        // A follower serves without the corrupt range, as long as it has a leader.
+        let is_follower = view.confirmed_leader().is_some()
+            && view.leader.as_ref().is_some_and(|leader| leader.id != view.node_id);
         if let Some(reason) = inner.cx.endpoint.corruption.waiting_for().filter(|_| !is_follower) {
             view.waiting_for = reason;
         }

@@ -1,7 +1,6 @@
 //! The servers' `force-recover` command.
 
 use std::error::Error;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -100,14 +99,7 @@ impl ForceRecover<'_> {
 /// # Errors
 /// Describes the problem.
 pub fn check_owner(data: &Path) -> Result<(), String> {
-    let owner = data.metadata().map_err(|error| format!("{}: {error}", data.display()))?.uid();
-    match rustix::process::geteuid().as_raw() {
-        user if user == owner => Ok(()),
-        user => Err(format!(
-            "{} belongs to user {owner}, not {user}; run this command as its owner",
-            data.display()
-        )),
-    }
+    mq_store::rollback::command::check_owner(data)
 }
 
 impl Recovery {

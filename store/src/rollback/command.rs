@@ -1,7 +1,8 @@
 //! The servers' `accept-data-loss` command.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -44,6 +45,9 @@ impl Arguments {
             let names: Vec<_> = groups.iter().map(|(name, _)| name.as_str()).collect();
             return Err(format!("choose a group with --group: {}", names.join(", ")).into());
         };
+        if self.yes {
+            check_owner(dir)?;
+        }
         let _lock = DataLock::acquire(&OsFileSystem, &self.data).map_err(|error| match error {
             StoreError::Locked { .. } => DumpError::Running(error),
             error => DumpError::Store(error),
@@ -63,5 +67,18 @@ impl Arguments {
             saved.display()
         );
         Ok(())
+    }
+}
+
+/// Checks that this user owns the directory. Files of another user would keep the server from starting.
+#[doc(hidden)]
+pub fn check_owner(data: &Path) -> Result<(), String> {
+    let owner = data.metadata().map_err(|error| format!("{}: {error}", data.display()))?.uid();
+    match rustix::process::geteuid().as_raw() {
+        user if user == owner => Ok(()),
+        user => Err(format!(
+            "{} belongs to user {owner}, not {user}; run this command as its owner",
+            data.display()
+        )),
     }
 }
