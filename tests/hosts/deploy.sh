@@ -65,7 +65,7 @@ check_messages() {
   step "every message is delivered once"
   expect "lag after the recovery" 90 "$(lag)"
   # The application's user and rule have survived too.
-  sed -i 's/h1:8081/h3:8081/; s/range(100)/range(100, 120)/' send.py
+  sed -i 's/[0-9.]*:8081/h3:8081/; s/range(100)/range(100, 120)/' send.py
   GRPC_DEFAULT_SSL_ROOTS_FILE_PATH=$MQADMIN_TLS_CA python3 send.py
   mqadmin receive --topic orders --group billing --max 110 --wait 10s >>received
   diff <(seq -f 'order %g' 0 119) <(grep '^order ' received | sort -k2n) || fail "messages are lost or duplicated"

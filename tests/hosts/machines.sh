@@ -66,7 +66,7 @@ cut_power() {
 # holder_of ADDRESS: prints the hosts that have it
 holder_of() {
   local host
-  for host in h1 h2 h3; do
+  for host in h1 h2 h3 h4 h5; do
     if [[ $(ssh $host ip address) == *" $1/"* ]]; then echo $host; fi
   done
 }

@@ -22,7 +22,7 @@ check_virtual_ip_guards() {
   rejected "Unknown keyword 'advert'" mqadmin host install h1 --dir typo
   # A second address in the block, which the installed file mentions in another role.
   sed -i "s/advert/advert_int/; /^ *$NETWORK.101/a $NETWORK.1/24" typo/hosts/h1/keepalived.conf
-  ssh h1 "echo unicast_src_ip $NETWORK.1 >/etc/raftmq/keepalived.conf"
+  ssh h1 tee /etc/raftmq/keepalived.conf <<<"unicast_src_ip $NETWORK.1"
   rejected "$NETWORK.1 is an address of this host" mqadmin host install h1 --dir typo
   ssh h1 rm /etc/raftmq/keepalived.conf
   sed -i "s|$NETWORK.1/24|\$VIP|" typo/hosts/h1/keepalived.conf

@@ -20,8 +20,8 @@ use crate::certificates::{self, PRIVATE_MODE, PUBLIC_MODE};
 use crate::error::{CliError, CliResult};
 use crate::files::{self, at};
 use crate::host::directory::{
-    self, ADMINISTRATOR, DEFAULT_CONFIG_DIR, DEFAULT_DIRECTORY, ENVIRONMENT, HAPROXY, HAPROXY_RULES,
-    KEEPALIVED, MANIFEST, Manifest,
+    self, ADMINISTRATOR, DEFAULT_CONFIG_DIR, DEFAULT_DIRECTORY, ENVIRONMENT, HAPROXY, HAPROXY_KEEPALIVED,
+    HAPROXY_RULES, KEEPALIVED, MANIFEST, Manifest,
 };
 use crate::options::GlobalOptions;
 use crate::output;
@@ -42,13 +42,13 @@ pub(crate) struct Init {
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', value_parser = plan::host)]
     name_servers: Vec<String>,
     /// Unused addresses in the hosts' network that keepalived moves between them, usually one per broker group, separated by commas
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = plan::virtual_ip, conflicts_with = "load_balancer")]
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = plan::virtual_ip, group = "stable_address")]
     virtual_ips: Vec<IpAddr>,
-    /// Network interface for the virtual IPs [default: eth0]
-    #[arg(long, value_name = "NAME", value_parser = plan::interface, requires = "virtual_ips", conflicts_with = "load_balancer")]
+    /// Network interface for the virtual IPs, or for HAProxy's address [default: eth0]
+    #[arg(long, value_name = "NAME", value_parser = plan::interface, requires = "stable_address")]
     interface: Option<String>,
     /// DNS name or IP address of a TCP load balancer in front of the brokers
-    #[arg(long, value_name = "HOST", value_parser = plan::host)]
+    #[arg(long, value_name = "HOST", value_parser = plan::host, group = "stable_address")]
     load_balancer: Option<String>,
     /// Directory of the settings and certificates on the hosts. The systemd units need the default
     #[arg(long, value_name = "DIR", default_value = DEFAULT_CONFIG_DIR, value_parser = plan::remote_dir)]
@@ -122,7 +122,12 @@ fn write(plan: &Plan, dir: &Path) -> CliResult {
         certificates::issue_to_host(&pki, host.node(), names, &plan.node_name, &target.join("tls"))?;
         files::copy(&ca.certificate, &target.join("tls/ca.pem"), PUBLIC_MODE)?;
     }
-    if plan.load_balancer.is_some() {
+    if let Some(address) = &plan.load_balancer {
+        files::write(
+            &dir.join(HAPROXY_KEEPALIVED),
+            &stable_address::haproxy_keepalived(plan, address),
+            PUBLIC_MODE,
+        )?;
         files::write(&dir.join(HAPROXY), &stable_address::haproxy(plan), PUBLIC_MODE)?;
         files::write(&dir.join(HAPROXY_RULES), &stable_address::haproxy_rules(plan), PUBLIC_MODE)?;
     }

@@ -18,6 +18,7 @@ pub(crate) const DEFAULT_CONFIG_DIR: &str = "/etc/raftmq";
 pub(crate) const ADMINISTRATOR: &str = "admin";
 pub(crate) const ENVIRONMENT: &str = "admin.env";
 pub(crate) const HAPROXY: &str = "haproxy.cfg";
+pub(crate) const HAPROXY_KEEPALIVED: &str = "haproxy-keepalived.conf";
 pub(crate) const HAPROXY_RULES: &str = "haproxy.nft";
 pub(crate) const KEEPALIVED: &str = "keepalived.conf";
 pub(crate) const MANIFEST: &str = "cluster.json";

@@ -1,10 +1,11 @@
 //! What `init` prints: the next commands and the clients' settings.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use super::plan::Plan;
 use super::quote;
-use crate::host::directory::{self, ENVIRONMENT, HAPROXY, HAPROXY_RULES};
+use crate::host::directory::{self, ENVIRONMENT, HAPROXY, HAPROXY_KEEPALIVED, HAPROXY_RULES};
 
 const SECURITY: &str = "  JVM      -Dtls.enable=true -Dtls.test.mode.enable=false -Dtls.client.authServer=true -Dtls.client.trustCertPath=ca.pem
   Java     pass new AclClientRPCHook(new SessionCredentials(USER, PASSWORD)) to each producer and consumer
@@ -35,9 +36,13 @@ pub(super) fn text(plan: &Plan, dir: &Path) -> String {
     }
     if let Some(name) = &plan.load_balancer {
         lines.push(format!(
-            "\nSet up the load balancer {name} with the ports and checks in {}.\nHAProxy also needs: nft -f {}",
-            path(HAPROXY), path(HAPROXY_RULES)
+            "\nSet up the load balancer {name} with the ports and checks in {}.\nHAProxy also needs: nft -f {}\n\
+             Two HAProxy machines share its address with {}.",
+            path(HAPROXY), path(HAPROXY_RULES), path(HAPROXY_KEEPALIVED)
         ));
+        if name.parse::<IpAddr>().is_err() {
+            lines.push(format!("In that file, replace {name} with its IP address."));
+        }
     }
     if let Some(target) = plan.custom_config_dir() {
         lines.push(format!(

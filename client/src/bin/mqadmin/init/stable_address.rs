@@ -13,24 +13,33 @@ pub(super) fn keepalived(plan: &Plan, position: usize) -> String {
              interval {interval}\n  fall {fall}\n  rise {rise}\n  init_fail\n}}\n"
         )
     };
-    let mut sections = vec![
-        "global_defs {\n  vrrp_version 3\n  script_user raftmq\n  enable_script_security\n  \
-         # Corrects the neighbours' ARP caches after a partition.\n  vrrp_garp_master_refresh 5\n}\n"
-            .to_owned(),
-        script("live", "livez", 1, 2, 1),
-    ];
-    let (brokers, interface) = (plan.brokers().count(), &plan.interface);
+    let mut sections = vec![global_settings("raftmq"), script("live", "livez", 1, 2, 1)];
+    let brokers = plan.brokers().count();
     for (index, (ip, id)) in plan.virtual_ips.iter().zip(router_ids(&plan.virtual_ips)).enumerate() {
         let groups: Vec<_> = plan.groups().skip(index).step_by(plan.virtual_ips.len()).collect();
         let query = if let [(group, _)] = &groups[..] { format!("group={group}") } else { "any".to_owned() };
         let rank = (position + brokers - index % brokers) % brokers;
         // When a group becomes ready on all hosts at once, the preferred one is the first to pass its check.
         let (priority, rise) = (250 - 20 * rank, if rank == 0 { 1 } else { 2 });
-        // A deprecated IPv6 address is never the source of the host's own connections.
-        let flags = if ip.is_ipv6() { " preferred_lft 0" } else { "" };
-        sections.push(format!(
-            "# The check outlasts an election.\n{}
-vrrp_instance raftmq_{id} {{
+        let (ready, address) = (format!("ready_{id}"), format!("{ip}{}", address_flags(*ip)));
+        let check = script(&ready, &format!("readyz?{query}"), 2, 4, rise);
+        sections.push(format!("# The check outlasts an election.\n{check}"));
+        sections.push(instance(plan, id, priority, &address, &["live", &ready]));
+    }
+    sections.join("\n")
+}
+
+fn global_settings(script_user: &str) -> String {
+    format!(
+        "global_defs {{\n  vrrp_version 3\n  script_user {script_user}\n  enable_script_security\n  \
+         # Corrects the neighbours' ARP caches after a partition.\n  vrrp_garp_master_refresh 5\n}}\n"
+    )
+}
+
+fn instance(plan: &Plan, id: u8, priority: usize, address: &str, scripts: &[&str]) -> String {
+    let (interface, scripts) = (&plan.interface, scripts.join("\n    "));
+    format!(
+        "vrrp_instance raftmq_{id} {{
   interface {interface}
   # Must be unique in the network segment.
   virtual_router_id {id}
@@ -40,17 +49,18 @@ vrrp_instance raftmq_{id} {{
   # A returning host does not take its address back, because every move breaks the clients' connections.
   nopreempt
   virtual_ipaddress {{
-    {ip}{flags}
+    {address}
   }}
   track_script {{
-    live
-    ready_{id}
+    {scripts}
   }}
-}}\n",
-            script(&format!("ready_{id}"), &format!("readyz?{query}"), 2, 4, rise)
-        ));
-    }
-    sections.join("\n")
+}}\n"
+    )
+}
+
+/// Deprecates an IPv6 address, so that it is never the source of the host's own connections.
+fn address_flags(ip: IpAddr) -> &'static str {
+    if ip.is_ipv6() { " preferred_lft 0" } else { "" }
 }
 
 /// Derives distinct ids from the addresses' last bytes, so that clusters in one segment rarely share one.
@@ -95,18 +105,57 @@ defaults
     text
 }
 
+/// Returns the `keepalived.conf` of the machines that run HAProxy.
+pub(super) fn haproxy_keepalived(plan: &Plan, address: &str) -> String {
+    let (id, suffix) = match address.parse::<IpAddr>() {
+        Ok(ip) => (router_ids(&[ip])[0], address_flags(ip)),
+        Err(_) => (100, " # Replace the name with its IP address."),
+    };
+    format!(
+        "# Install it as /etc/keepalived/keepalived.conf on each of HAProxy's machines.
+{}
+vrrp_script haproxy {{
+  script \"/bin/bash -c '</dev/tcp/127.0.0.1/{CLIENT_PORT}'\"
+  interval 1
+  fall 2
+  init_fail
+}}
+
+{}",
+        global_settings("nobody"),
+        instance(plan, id, 100, &format!("{address}{suffix}"), &["haproxy"])
+    )
+}
+
 /// Returns the nftables rules for the machines that run HAProxy.
 pub(super) fn haproxy_rules(plan: &Plan) -> String {
     let ports = plan.groups().map(|(_, port)| port.to_string()).collect::<Vec<_>>().join(", ");
+    let (mut sets, mut rules) = (String::new(), String::new());
+    for (version, ip) in [(4, "ip"), (6, "ip6")] {
+        let set = format!("type ipv{version}_addr . inet_service . inet_service; size 65535; flags dynamic;");
+        let flow = format!("{ip} daddr . tcp dport . tcp sport");
+        let (seen, recent) = (format!("seen{version}"), format!("recent{version}"));
+        sets +=
+            &format!("  set {seen} {{ {set} timeout 10s; }}\n  set {recent} {{ {set} timeout 100ms; }}\n");
+        rules += &format!(
+            "    tcp flags & fin == fin add @{seen} {{ {flow} }}
+    tcp flags == rst {flow} != @{seen} add @{seen} {{ {flow} }} add @{recent} {{ {flow} }}
+    tcp flags == rst {flow} @{recent} drop\n"
+        );
+    }
     format!(
-        "# Load it on HAProxy's machines with `nft -f`, also at boot.
-# HAProxy closes a connection with a FIN and then a reset. After a FIN, Java clients can wait 30 s for their pending pulls.
+        "# Load it on HAProxy's machines with `nft -f`, also at boot. Without it, Java clients can wait 30 s for their pending pulls.
 table inet raftmq
 flush table inet raftmq
 table inet raftmq {{
+{sets}  chain remoting {{
+    # After the address has moved, withhold a reset until the client retransmits: it can miss one during a burst of writes.
+{rules}    # HAProxy closes a connection with a FIN and then a reset. Only the reset fails the requests in flight.
+    tcp flags & fin == fin drop
+  }}
   chain output {{
     type filter hook output priority 0;
-    tcp sport {{ {ports} }} tcp flags & fin == fin drop
+    tcp sport {{ {ports} }} jump remoting
   }}
 }}\n"
     )
