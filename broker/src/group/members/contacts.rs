@@ -34,6 +34,8 @@ pub(crate) enum Presence {
 struct Disconnect {
     at: u64,
     next_check: u64,
+    /// Whether the previous check found a connection that may be the member's.
+    was_unidentified: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +83,10 @@ impl Contacts {
 
     pub(crate) fn disconnected(&mut self, member: MemberId, now: u64) {
         if self.disconnected.len() < DISCONNECTED_MAX {
-            self.disconnected.insert(member, Disconnect { at: now, next_check: now + RECONNECT_MS });
+            self.disconnected.insert(
+                member,
+                Disconnect { at: now, next_check: now + RECONNECT_MS, was_unidentified: false },
+            );
         }
     }
 
@@ -96,17 +101,21 @@ impl Contacts {
             if disconnect.next_check > now {
                 return true;
             }
-            match presence(member) {
-                Presence::Connected => false,
-                Presence::Unidentified if now < disconnect.at + IDENTIFY_MS => {
-                    disconnect.next_check = now + RECONNECT_MS;
+            let may_return = match presence(member) {
+                Presence::Connected => return false,
+                Presence::Unidentified => {
+                    disconnect.was_unidentified = true;
                     true
                 }
-                Presence::Unidentified | Presence::Absent => {
-                    gone.push(member.clone());
-                    false
-                }
+                // Nothing reports the close of an unidentified connection, so its time to reconnect starts now.
+                Presence::Absent => std::mem::take(&mut disconnect.was_unidentified),
+            };
+            if may_return && now < disconnect.at + IDENTIFY_MS {
+                disconnect.next_check = now + RECONNECT_MS;
+                return true;
             }
+            gone.push(member.clone());
+            false
         });
         gone
     }
@@ -134,6 +143,17 @@ mod tests {
         assert!(both().map(|member| contacts.is_confirmed(&member)).eq([false, true]));
         contacts.silent(std::iter::empty(), 900_001);
         assert!(contacts.heard.is_empty(), "former members are forgotten");
+    }
+
+    #[test]
+    fn a_member_may_reconnect_twice_between_heartbeats() {
+        let mut contacts = Contacts::default();
+        contacts.disconnected(member("a"), 0);
+        for now in [6_000, 18_000] {
+            assert_eq!(contacts.gone(now, |_| Presence::Unidentified), []);
+            assert_eq!(contacts.gone(now + 6_000, |_| Presence::Absent), []);
+        }
+        assert_eq!(contacts.gone(30_000, |_| Presence::Absent), [member("a")]);
     }
 
     #[test]
