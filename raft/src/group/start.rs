@@ -71,6 +71,11 @@ pub(crate) async fn form_and_start(inner: Arc<Inner>) {
         Start::Initialize(..) => String::new(),
     };
     inner.cx.endpoint.bootstrap.set_waiting_for(waiting);
+    // A shutdown must wait from here on: aborting this task would leave the Raft core and the log writer running.
+    let _lifecycle = inner.lifecycle.lock().await;
+    if inner.cx.stopped() {
+        return;
+    }
     if let Err(error) = start_raft(&inner, start).await {
         inner.cx.raise(&error);
     }

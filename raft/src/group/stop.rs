@@ -72,7 +72,7 @@ impl RaftGroup {
         if inner.cx.stopping.swap(true, Ordering::AcqRel) {
             return;
         }
-        // Wait for a restart in place, then stop the instance that it started.
+        // Wait for a start or a restart in place, then stop the instance that it started.
         let _lifecycle = inner.lifecycle.lock().await;
         let running = inner.cx.take_running();
         let state_store = running.as_ref().and_then(|running| running.state.upgrade());

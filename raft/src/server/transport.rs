@@ -165,16 +165,33 @@ impl Transport {
 
     /// Stops the listener, all connections and the runtime. Shut down the groups first.
     pub async fn stop(&self) {
-        let running = self.running.lock().take();
-        let Some(Running { runtime, server, stop }) = running else { return };
+        // This cancels any remaining tasks.
+        drop(self.stop_server().await);
+    }
+
+    /// Like [`Self::stop`], but waits up to `timeout` for the runtime's threads. Unlike those of a process that has
+    /// exited, they could still write to the files that the next start opens.
+    #[cfg(feature = "testkit")]
+    pub(crate) async fn stop_and_join(&self, timeout: Duration) {
+        let Some(mut runtime) = self.stop_server().await else { return };
+        let join = move || {
+            if let Some(runtime) = runtime.0.take() {
+                runtime.shutdown_timeout(timeout);
+            }
+        };
+        drop(tokio::task::spawn_blocking(join).await);
+    }
+
+    /// Stops the listener and returns the runtime, unless an earlier call has done so.
+    async fn stop_server(&self) -> Option<OwnedRuntime> {
+        let Running { runtime, server, stop } = self.running.lock().take()?;
         for endpoint in self.groups.read().values() {
             endpoint.close();
         }
         // An error means that the server has already stopped.
         stop.send(()).ok();
         drop(tokio::time::timeout(STOP_TIMEOUT, server).await);
-        // This cancels any remaining tasks.
-        drop(runtime);
+        Some(runtime)
     }
 }
 

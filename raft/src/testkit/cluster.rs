@@ -287,7 +287,7 @@ impl Cluster {
     pub async fn kill(&mut self, id: u64) {
         let member = &mut self.members[Self::position(id)];
         if let Some(transport) = member.transport.take() {
-            transport.stop().await;
+            transport.stop_and_join(DEADLINE).await;
         }
         if let Some(group) = member.group.take() {
             group.kill().await;
@@ -301,7 +301,7 @@ impl Cluster {
             group.shutdown().await;
         }
         if let Some(transport) = member.transport.take() {
-            transport.stop().await;
+            transport.stop_and_join(DEADLINE).await;
         }
     }
 
@@ -366,7 +366,8 @@ impl Cluster {
             if let Some((id, view)) = ready.max_by_key(|(_, view)| view.term.0) {
                 return (id, view.term);
             }
-            assert!(Instant::now() < deadline, "no leader: {:?}", self.views());
+            let fatal = || Vec::from_iter(self.members.iter().map(|member| member.fatal.lock().clone()));
+            assert!(Instant::now() < deadline, "no leader: {:?}, fatal errors: {:?}", self.views(), fatal());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

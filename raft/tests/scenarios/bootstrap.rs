@@ -1,14 +1,17 @@
 //! A group bootstraps exactly once, and no node joins with a wrong identity.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Fatal, GroupState, StartError};
 use mq_store::commit_log::{CommitLog, CommitLogConfig};
-use mq_store::fs::{FileSystem, OsFileSystem, create_dir_durably};
-use mq_store::{GroupFiles, GroupMeta, VoteRecord};
+use mq_store::fs::{CrashingFs, Failure, FileSystem, OsFileSystem, create_dir_durably};
+use mq_store::{GroupFiles, GroupMeta, StoreError, VoteRecord};
+use parking_lot::Mutex;
 
+use crate::hooked_fs::{Hook, HookedFs};
 use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -120,7 +123,7 @@ async fn directory_of_another_node_is_rejected_with_both_ids() {
 }
 
 /// Creates the directory that a crash between `joined` and the first vote or entry leaves behind.
-fn simulate_crash_before_first_entry(dir: &std::path::Path, members: &[String], me: u64, uuid: &str) {
+fn simulate_crash_before_first_entry(dir: &Path, members: &[String], me: u64, uuid: &str) {
     let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
     create_dir_durably(&*fs, dir).expect("a directory");
     let files = Arc::new(GroupFiles::open(fs, dir).expect("new files"));
@@ -174,4 +177,125 @@ async fn a_first_member_killed_before_its_first_entry_still_forms_the_group() {
         assert_eq!(cluster.group(count).uuid(), "u-1");
         cluster.stop().await;
     }
+}
+
+/// Delays the writes of `joined` and of entry 0, each for longer than a restart takes.
+#[derive(Debug, Default)]
+struct SlowFirstStart(Mutex<Stage>);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd)]
+enum Stage {
+    #[default]
+    Empty,
+    LogOpen,
+    WritingJoined,
+    Joined,
+    WritingEntry,
+    EntryFlushed,
+}
+
+impl SlowFirstStart {
+    fn reached(&self, stage: Stage) -> bool {
+        *self.0.lock() >= stage
+    }
+}
+
+impl Hook for SlowFirstStart {
+    fn before_write(&self, path: &Path) -> Result<(), StoreError> {
+        let next = match *self.0.lock() {
+            Stage::Empty if path.ends_with("raft/flushed") => Stage::LogOpen,
+            Stage::LogOpen if path.ends_with("raft/meta") => Stage::WritingJoined,
+            Stage::WritingJoined if path.ends_with("raft/meta") => Stage::Joined,
+            Stage::Joined if path.iter().any(|part| part == "commitlog") => Stage::WritingEntry,
+            Stage::WritingEntry if path.ends_with("raft/flushed") => Stage::EntryFlushed,
+            _ => return Ok(()),
+        };
+        *self.0.lock() = next;
+        if matches!(next, Stage::WritingJoined | Stage::WritingEntry) {
+            std::thread::sleep(Duration::from_millis(1500));
+        }
+        Ok(())
+    }
+}
+
+/// Starts three members, and returns while the first one initializes Raft.
+async fn initializing_cluster() -> (tempfile::TempDir, Arc<SlowFirstStart>, Cluster) {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let disk = Arc::new(SlowFirstStart::default());
+    let options = Options { file_systems: vec![HookedFs::layer(disk.clone())], ..Options::default() };
+    let mut cluster = Cluster::new(3, dir.path().to_path_buf(), options).await.expect("settings");
+    for id in 1..=3 {
+        cluster.start(id).await.expect("start");
+    }
+    until("member 1 writes `joined`", || disk.reached(Stage::WritingJoined)).await;
+    (dir, disk, cluster)
+}
+
+/// A log writer that outlived the stop would add entry 0 after the next start has found the log empty.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_member_stopped_while_it_initializes_still_forms_the_group() {
+    let (_dir, disk, mut cluster) = initializing_cluster().await;
+    // Without member 3, a repeated bootstrap waits before it opens the log.
+    cluster.kill(3).await;
+    cluster.group(1).shutdown().await;
+    let flushed_at_stop = disk.reached(Stage::EntryFlushed);
+    until("member 1 writes entry 0", || disk.reached(Stage::WritingEntry)).await;
+    cluster.kill(1).await;
+    cluster.set_file_system(1, Arc::new(OsFileSystem));
+    cluster.start(1).await.expect("restart");
+    until("entry 0 is flushed", || disk.reached(Stage::EntryFlushed)).await;
+    cluster.start(3).await.expect("restart");
+    cluster.leader().await;
+    assert!(flushed_at_stop, "the log was written after the shutdown");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_killed_while_it_initializes_leaves_no_write_running() {
+    let (_dir, disk, mut cluster) = initializing_cluster().await;
+    cluster.kill(1).await;
+    assert!(disk.reached(Stage::Joined), "the write could overwrite those of the next start");
+    cluster.stop().await;
+}
+
+/// Crashes `victim` at its disk operation `step` and restarts it. Returns false if the group formed before that step.
+async fn recovers_from_crash(count: u64, victim: u64, step: u64, power_cut: bool) -> bool {
+    let mut cluster = Cluster::new(count, "/data".into(), Options::default()).await.expect("settings");
+    let disk = CrashingFs::new();
+    disk.fail(Failure::ForEver(step));
+    let crashed = || disk.calls() > step;
+    for id in (1..=count).rev() {
+        cluster.set_file_system(id, Arc::new(if id == victim { disk.clone() } else { CrashingFs::new() }));
+        let started = cluster.start(id).await;
+        assert!(started.is_ok() || (id == victim && crashed()), "{started:?}");
+    }
+    let formed = || cluster.group(victim).status().applied.is_some();
+    until("the member crashes or applies an entry", || crashed() || formed()).await;
+    let crashed = crashed();
+    println!("member {victim} of {count}, step {step}, power cut: {power_cut}");
+    cluster.set_file_system(victim, Arc::new(if power_cut { disk.power_cut(step) } else { disk.kill() }));
+    cluster.kill(victim).await;
+    cluster.start(victim).await.expect("restart");
+    let last = cluster.propose_anywhere(b"formed").await.id.index.0;
+    cluster.applied(last).await;
+    common_log(&cluster.logs(), last).expect("equal logs");
+    cluster.stop().await;
+    crashed
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_group_forms_after_a_crash_at_every_step_of_the_first_start() {
+    const LANES: u64 = 3;
+    let mut sweeps = tokio::task::JoinSet::new();
+    for (count, victim) in [(1, 1), (3, 1), (3, 2)] {
+        // Most of a run is spent waiting for timers, so the steps overlap.
+        for (mut step, power_cut) in (0..LANES).flat_map(|lane| [(lane, false), (lane, true)]) {
+            sweeps.spawn(async move {
+                while recovers_from_crash(count, victim, step, power_cut).await {
+                    step += LANES;
+                }
+            });
+        }
+    }
+    sweeps.join_all().await;
 }
