@@ -2,6 +2,7 @@
 //
 //	peer cases PEER NAMESRV [CASE...]
 //	peer workload NAMESRV
+//	peer migration
 package main
 
 import (
@@ -85,8 +86,10 @@ func main() {
 	case len(arguments) == 2 && arguments[0] == "workload":
 		nameServers = splitAddresses(arguments[1])
 		serveWorkload()
+	case len(arguments) == 1 && arguments[0] == "migration":
+		new(application).serve()
 	default:
-		usageError("usage: peer cases PEER NAMESRV [CASE...] | peer workload NAMESRV")
+		usageError("usage: peer cases PEER NAMESRV [CASE...] | peer workload NAMESRV | peer migration")
 	}
 }
 

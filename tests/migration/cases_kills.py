@@ -1,0 +1,120 @@
+"""In every stage of a migration under load, mqadmin, a master, one of RocketMQ's name servers and a RaftMQ leader are killed."""
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from applications import install
+from case import Run, case, expect, expect_equal, wait_until
+from cases_moves import PAYMENTS, REMINDERS
+from hosts import Server
+from load import Topic
+from moves import Migration
+from mqadmin import TIMEOUT_S, UNAVAILABLE, Invocation
+
+MASTER = "broker-a"
+EVENTS = Topic("events", "NORMAL", groups=[("java4", "broadcasting"), ("java5", "pop")])
+# With several masters, the loss of one would move keys to other queues, also without a migration.
+ORDERS = Topic("orders", "FIFO", {MASTER: 3})
+LEDGER = Topic("ledger", "FIFO", {MASTER: 3}, shared_key=True)
+TOPICS = [EVENTS, REMINDERS, PAYMENTS, ORDERS, LEDGER]
+# An unordered topic has the first name of a stage, and an ordered one the last.
+STAGES = [("announced",), ("reading",), ("opening", "closing"), ("switched",), ("drained",)]
+GET_KV = 101
+
+
+class Repeated:
+    """A command that is repeated whenever it reports that a server is down."""
+
+    def __init__(self, spawn: Callable[[], Invocation]) -> None:
+        self.spawn, self.command = spawn, spawn()
+
+    def has_succeeded(self) -> bool:
+        if self.command.status == UNAVAILABLE:
+            self.command.wait(UNAVAILABLE)
+            self.command = self.spawn()
+        return self.command.status not in (None, UNAVAILABLE) and bool(self.command.wait())
+
+
+class Kills(Migration):
+    def stage(self, topic: Topic) -> str:
+        """Read the stored state, because `migrate status` is too slow to catch a brief stage."""
+        fields, _ = self.new.name_client().call(GET_KV, namespace="MIGRATION", key=f"topic/{topic.name}")
+        return json.loads(fields["value"])["stage"]
+
+    def stages(self) -> dict[str, str]:
+        return {topic.name: self.stage(topic) for topic in TOPICS}
+
+    @contextmanager
+    def outage(self, server: Server) -> Iterator[None]:
+        server.kill()
+        yield
+        server.start()
+        self.old.await_registration()
+
+    def leader(self) -> Server:
+        """Return the leader of the broker group that has an ordered topic."""
+        return self.new.leader(min(self.new.name_client().route(ORDERS.name), default=None))
+
+    def kill_rocketmq(self, name_server: int, spawn: Callable[..., list[Invocation]]) -> None:
+        """Kill a master and then a name server. Commands must fail while either is down, and advance no stage."""
+        for server in (self.old.masters[MASTER], self.old.name_servers[name_server]):
+            stages = self.stages()
+            with self.outage(server):
+                for command in spawn("--within", "5s"):
+                    command.wait(UNAVAILABLE)
+                expect_equal(f"the stages while {server.log.name} is down", self.stages(), stages)
+
+    def advance(self, stage: tuple[str, ...]) -> None:
+        """Start the moves during an election, and kill each mqadmin as soon as it has stored the next stage."""
+        before, leader = self.stages(), self.leader()
+        leader.kill()
+        restart_at = time.monotonic() + 10
+        running = {topic: Repeated(partial(self.spawn, "move", [topic])) for topic in TOPICS if before[topic.name] not in stage}
+
+        def poll() -> bool:
+            if not leader.is_running() and time.monotonic() > restart_at:
+                leader.start()
+            for topic, move in list(running.items()):
+                if move.has_succeeded() or self.stage(topic) != before[topic.name]:
+                    running.pop(topic).command.kill()
+                    if self.stage(topic) == "drained":
+                        self.expect_drained("move", [topic])
+            return not running and leader.is_running()
+
+        wait_until(f"the stage {stage}", poll, TIMEOUT_S, interval_s=0.05)
+        self.new.await_health()
+        self.run.log(f"stages: {self.stages()}")
+        expect(set(stage) <= set(self.stages().values()), f"mqadmin was not killed in the stage {stage}: {self.stages()}")
+
+    def interrupt_and_repeat(self, name: str) -> None:
+        """Kill a command after its first line, and repeat it during an election."""
+        leader, command = self.leader(), self.new.spawn_migrate(name)
+        wait_until(f"the first line of `{name}`", lambda: command.lines or command.status is not None, interval_s=0.005)
+        command.kill()
+        leader.kill()
+        repeated = Repeated(partial(self.new.spawn_migrate, name))
+        time.sleep(5)
+        leader.start()
+        wait_until(f"`{name}` to succeed", repeated.has_succeeded, TIMEOUT_S)
+        self.new.await_health()
+
+
+@case("kills", install=install)
+def kills(run: Run) -> str:
+    migration = Kills(run, TOPICS)
+    new, load = migration.new, migration.load
+    migration.interrupt_and_repeat("start")
+    for number, stage in enumerate(STAGES[1:]):
+        migration.kill_rocketmq(number % 2, lambda *options: [migration.spawn("move", [topic], *options) for topic in TOPICS])
+        migration.advance(stage)
+    load.shorten_delays()
+    migration.kill_rocketmq(0, lambda *options: [new.spawn_migrate("finish", *options)])
+    migration.interrupt_and_repeat("finish")
+    migration.old.stop_brokers()
+    migration.change_addresses()
+    migration.interrupt_and_repeat("leave")
+    migration.expect_left()
+    return load.verify(kills=True)

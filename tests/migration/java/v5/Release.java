@@ -1,0 +1,17 @@
+package migration;
+
+import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
+import org.apache.rocketmq.remoting.protocol.heartbeat.MessageModel;
+
+/** The parts of the API that differ between major versions, for 5.x. */
+final class Release {
+    private Release() {}
+
+    static void setMode(DefaultMQPushConsumer consumer, String mode) {
+        if (mode.equals("broadcasting")) {
+            consumer.setMessageModel(MessageModel.BROADCASTING);
+        } else if (mode.equals("pop")) {
+            consumer.setClientRebalance(false);
+        }
+    }
+}
