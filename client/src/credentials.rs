@@ -27,6 +27,13 @@ impl Credentials {
         Ok(Self { access_key: access_key.into(), key: Arc::new(SigningKey::new(secret_key)) })
     }
 
+    /// Returns what signs a remoting request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keys(&self) -> (String, SigningKey) {
+        (self.access_key.to_string(), SigningKey::clone(&self.key))
+    }
+
     /// Adds the current time and its signature to the headers of a gRPC request.
     pub fn sign(&self, metadata: &mut MetadataMap) {
         let date = date(SystemClock::wall_now_ms());

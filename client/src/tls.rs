@@ -121,7 +121,8 @@ impl Tls {
     }
 
     /// Performs the handshake and offers the application protocols in `alpn`.
-    pub(crate) async fn handshake(
+    #[doc(hidden)]
+    pub async fn handshake(
         &self,
         host: &str,
         stream: TcpStream,

@@ -18,7 +18,7 @@ trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for S {}
 
-/// One connection to a server. It is meant for tests, and keeps every frame until it is asked for.
+/// One connection to a server. It keeps every frame until it is asked for.
 pub struct Client {
     stream: Box<dyn Stream>,
     credentials: Option<(String, SigningKey)>,
@@ -65,6 +65,17 @@ impl Client {
     pub async fn call(&mut self, request: Frame) -> io::Result<Frame> {
         let opaque = self.send(request).await?;
         self.response(opaque).await
+    }
+
+    /// Like [`Self::call`], but discards all other frames. The caller must bound the total time.
+    pub(crate) async fn call_alone(&mut self, request: Frame) -> io::Result<Frame> {
+        let opaque = self.send(request).await?;
+        loop {
+            let frame = self.find(|_| true).await?;
+            if frame.is_response && frame.opaque == opaque {
+                return Ok(frame);
+            }
+        }
     }
 
     /// Sends a frame without waiting, and returns its opaque. A response keeps the one that it has.

@@ -10,7 +10,17 @@ mod client;
 pub mod codec;
 mod codes;
 pub mod compression;
+#[doc(hidden)]
+pub mod delay_levels;
+#[doc(hidden)]
+pub mod fastjson;
 mod frame;
+#[doc(hidden)]
+pub mod listings;
+#[doc(hidden)]
+pub mod migration;
+#[doc(hidden)]
+pub mod peer;
 pub mod recall_handle;
 pub mod routes;
 pub mod server;

@@ -9,6 +9,7 @@ pub(crate) mod leader_watch;
 mod legacy;
 pub(crate) mod member_status;
 mod message_admin;
+pub(crate) mod migration;
 pub(crate) mod name_server_discovery;
 pub(crate) mod operations;
 pub(crate) mod other_brokers;

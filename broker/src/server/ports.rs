@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::{StartError, own_client_address};
+use crate::cluster::migration::registration::Member;
 use crate::cluster::{leader_watch, published};
 use crate::config::{BrokerConfig, ConfigError};
 use crate::frontend;
@@ -97,6 +98,19 @@ impl Ports {
             let run =
                 published::run_member(servers(), groups(), member, port, leaving.clone(), tasks.token());
             tasks.spawn("remoting address", OnError::StopProcess, run);
+        }
+        let run = Arc::clone(&cluster.migration).run(servers(), tasks.token());
+        tasks.spawn("migration state", OnError::StopProcess, run);
+        for GroupPort { port, .. } in &self.groups {
+            let member = Member {
+                cluster: config.cluster.clone(),
+                broker_group: port.broker_group.clone(),
+                address: port.address.clone(),
+                groups: groups(),
+                migration: Arc::clone(&cluster.migration),
+                leaving: leaving.clone(),
+            };
+            tasks.spawn("RocketMQ registration", OnError::StopProcess, member.run(tasks.token()));
         }
         if config.is_gateway() {
             let address = format!("{}:{}", config.gateway_host(), self.api.address().port());

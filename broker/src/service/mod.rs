@@ -57,6 +57,7 @@ pub(crate) use self::routing::local::LocalGroup;
 pub(crate) use self::store_host::StoreHost;
 use crate::cluster::availability::Availability;
 use crate::cluster::forward::{Forwarder, Operation};
+use crate::cluster::migration::MigrationView;
 use crate::cluster::other_brokers::OtherBrokers;
 use crate::cluster::routes::{NameServers, Routes};
 use crate::config::BrokerConfig;
@@ -101,6 +102,7 @@ pub(crate) struct ClusterView {
     pub name_servers: Arc<NameServers>,
     pub routes: Arc<Routes>,
     pub availability: Arc<Availability>,
+    pub migration: Arc<MigrationView>,
     other_brokers: OtherBrokers,
     confirmed: ConfirmedTopics,
 }
@@ -118,8 +120,8 @@ impl ClusterView {
         let routes = Arc::new(routes);
         let availability =
             Arc::new(Availability::new(Arc::clone(&groups), Arc::clone(&routes), Arc::clone(&forwarder)));
-        let confirmed = ConfirmedTopics::default();
-        Self { groups, forwarder, name_servers, routes, availability, other_brokers, confirmed }
+        let (migration, confirmed) = (Arc::default(), ConfirmedTopics::default());
+        Self { groups, forwarder, name_servers, routes, availability, migration, other_brokers, confirmed }
     }
 }
 

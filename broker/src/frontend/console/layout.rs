@@ -27,13 +27,14 @@ static ASSETS_VERSION: LazyLock<u64> = LazyLock::new(|| {
 });
 
 /// The sections: the path of each, the prefix of the paths that belong to it, and its name.
-const SECTIONS: [(&str, &str, &str); 8] = [
+const SECTIONS: [(&str, &str, &str); 9] = [
     ("/", "", "Cluster"),
     ("/topics", "/topic", "Topics"),
     ("/consumers", "/consumer", "Consumer groups"),
     ("/clients", "/clients", "Clients"),
     ("/messages", "/message", "Messages"),
     ("/dead-letters", "/dead-letters", "Dead letters"),
+    ("/migration", "/migration", "Migration"),
     ("/users", "/user", "Users"),
     ("/settings", "/setting", "Settings"),
 ];
@@ -126,6 +127,7 @@ impl Page {
 fn sidebar(session: &Session, current: &str) -> Markup {
     let config = &session.admin.broker.config;
     let is_offered = |(path, ..): &(&str, &str, &str)| match *path {
+        "/migration" => session.admin.is_migrating() && session.permits(&GetConfigRequest {}),
         "/users" => session.manages_users(),
         "/settings" | "/clients" => session.permits(&GetConfigRequest {}),
         _ => true,

@@ -13,6 +13,7 @@ use self::bodies::{AssignmentQuery, ClientCheck};
 use super::requests::{Role, spec};
 use super::{Call, Leader, Result};
 use crate::model::resource;
+use crate::service::BrokerService;
 use crate::service::data::{MemberId, RequestMode};
 use crate::service::members::Strategy;
 use crate::service::sessions::Session;
@@ -119,11 +120,13 @@ pub(super) async fn assignment(call: &Call, leader: Leader<'_>) -> Result<Frame>
         let members = call.service().consumer_ids(leader, &query.consumer_group).await?;
         (members, strategy, call.service().request_mode(leader, &query.consumer_group, &query.topic)?)
     };
-    if members.is_empty() {
+    let readable =
+        if members.is_empty() { None } else { call.service().readable_queues(&query.topic).await? };
+    let Some(readable) = readable else {
         // Without a list, the client keeps its queues and asks again.
         return Ok(Frame::ok().with_json(&json!({})));
-    }
-    let queues = call.service().assign_queues(&query.topic, &query.client_id, &members, (strategy, mode))?;
+    };
+    let queues = BrokerService::assign_queues(&readable, &query.client_id, &members, (strategy, mode));
     let mode = if mode == RequestMode::Pull { "PULL" } else { "POP" };
     let assignments = queues.into_iter().map(|(broker_group, queue)| {
         let queue = queue.map_or(-1, i64::from);

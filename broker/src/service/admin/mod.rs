@@ -18,6 +18,7 @@ mod groups;
 mod lookup;
 mod maintenance;
 mod messages;
+mod migration;
 mod progress;
 mod queues;
 mod raft_groups;

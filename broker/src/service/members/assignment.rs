@@ -13,6 +13,9 @@ use crate::service::{BrokerService, Leader, validate};
 use crate::state::READ;
 use crate::state::request_modes::RequestMode;
 
+/// Bounds the memory that a route from RocketMQ can take.
+const FOREIGN_QUEUES_MAX: u32 = 65_536;
+
 /// A way to divide sorted queues among sorted members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Strategy {
@@ -98,22 +101,46 @@ impl BrokerService {
         Ok(stored.unwrap_or(RequestMode::Pull))
     }
 
-    /// Returns a client's queues as broker group and queue number, from all broker groups that have the topic. No number
-    /// stands for all queues of a broker group. `members` must be sorted. A client that is not among them gets no share.
-    pub(crate) fn assign_queues(
+    /// Returns the number of readable queues of a topic in each broker group, and during a migration in each of RocketMQ's
+    /// brokers too. Returns `None` if those are unknown.
+    pub(crate) async fn readable_queues(
         &self,
         topic: &str,
-        client_id: &str,
-        members: &[String],
-        (strategy, mode): (Strategy, RequestMode),
-    ) -> Result<Vec<(String, Option<u32>)>, BrokerError> {
+    ) -> Result<Option<Vec<(String, u32)>>, BrokerError> {
+        match self.cluster.migration.shared_route(topic).await {
+            Ok(Some(route)) => {
+                let readable = route.queues.into_iter().filter(|data| data.perm & READ != 0);
+                return Ok(Some(
+                    readable
+                        .map(|data| (data.broker_name, data.read_queue_nums.min(FOREIGN_QUEUES_MAX)))
+                        .collect(),
+                ));
+            }
+            Ok(None) => {}
+            Err(error) => {
+                tracing::debug!(topic, error, "failed to read a route from RocketMQ");
+                return Ok(None);
+            }
+        }
         let routes = self.known_routes(&resource("", topic));
         if routes.is_empty() {
             return Err(BrokerError::UnknownTopic { topic: topic.to_owned() });
         }
         let readable = routes.iter().filter(|route| route.permission & READ != 0);
+        Ok(Some(readable.map(|route| (route.broker_group.clone(), route.queues)).collect()))
+    }
+
+    /// Returns a client's share of [`Self::readable_queues`] as broker group and queue number. No number stands for all
+    /// queues of a broker group. `members` must be sorted. A client that is not among them gets no share.
+    pub(crate) fn assign_queues(
+        readable: &[(String, u32)],
+        client_id: &str,
+        members: &[String],
+        (strategy, mode): (Strategy, RequestMode),
+    ) -> Vec<(String, Option<u32>)> {
         let mut queues: Vec<_> = readable
-            .flat_map(|route| (0..route.queues).map(|queue| (route.broker_group.clone(), Some(queue))))
+            .iter()
+            .flat_map(|(broker_group, count)| (0..*count).map(|queue| (broker_group.clone(), Some(queue))))
             .collect();
         queues.sort_unstable();
         let shared = match mode {
@@ -122,17 +149,17 @@ impl BrokerService {
         };
         if shared.is_some_and(|shared| shared == 0 || shared + 1 >= members.len()) {
             queues.dedup_by(|one, other| one.0 == other.0);
-            return Ok(queues.into_iter().map(|(broker_group, _)| (broker_group, None)).collect());
+            return queues.into_iter().map(|(broker_group, _)| (broker_group, None)).collect();
         }
         let Some(member) = members.iter().position(|member| member == client_id) else {
-            return Ok(Vec::new());
+            return Vec::new();
         };
         let count = queues.len();
         let own = queues.into_iter().enumerate().filter(|(queue, _)| match shared {
             None => strategy.assigns(*queue, count, member, members.len()),
             Some(shared) => strategy.shares(*queue, count, member, members.len(), shared),
         });
-        Ok(own.map(|(_, queue)| queue).collect())
+        own.map(|(_, queue)| queue).collect()
     }
 }
 

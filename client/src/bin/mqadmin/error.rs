@@ -43,6 +43,10 @@ impl CliError {
         Self { kind: Kind::Unavailable, text: text.to_string() }
     }
 
+    pub(crate) fn rejected(text: impl fmt::Display) -> Self {
+        Self { kind: Kind::Rejected, text: text.to_string() }
+    }
+
     pub(crate) fn unhealthy(text: impl fmt::Display) -> Self {
         Self { kind: Kind::Unhealthy, text: text.to_string() }
     }

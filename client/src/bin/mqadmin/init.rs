@@ -38,6 +38,9 @@ pub(crate) struct Init {
     /// Number of broker groups. Every broker is a member of each
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..=26))]
     groups: u8,
+    /// Name the broker groups PREFIX-a, PREFIX-b and so on
+    #[arg(long, value_name = "PREFIX", default_value = "broker", value_parser = plan::group_prefix)]
+    group_prefix: String,
     /// Run the name servers on these hosts instead, separated by commas
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', value_parser = plan::host)]
     name_servers: Vec<String>,
@@ -68,6 +71,12 @@ pub(crate) struct Init {
     /// Leave out TLS and access control: whoever reaches a port is an administrator
     #[arg(long)]
     insecure: bool,
+    /// Also accept clients that do not use TLS
+    #[arg(long, conflicts_with = "insecure")]
+    allow_plaintext: bool,
+    /// Delay levels, as in RocketMQ's messageDelayLevel: "1s 5m 2h" [default: RocketMQ's 18 levels]
+    #[arg(long, value_name = "DELAYS", value_parser = plan::delay_levels)]
+    delay_levels: Option<String>,
     /// Use RocketMQ's defaults: the VIP ports, topics that the first send creates, and at most 32 messages per receive
     #[arg(long)]
     rocketmq_defaults: bool,

@@ -22,6 +22,7 @@ mod kv;
 mod members;
 mod messages;
 mod metadata;
+mod migrate;
 mod options;
 mod output;
 mod printable;
@@ -82,6 +83,9 @@ enum Command {
     /// List broker groups, extend topics to a new one, or drain and retire one
     #[command(subcommand)]
     BrokerGroup(broker_group::BrokerGroupCommand),
+    /// Move a running RocketMQ cluster to RaftMQ without stopping its applications
+    #[command(subcommand)]
+    Migrate(migrate::MigrateCommand),
     /// Manage key-value settings stored on the name servers
     #[command(subcommand)]
     Kv(kv::KvCommand),
@@ -166,6 +170,7 @@ async fn select_servers(mut options: GlobalOptions, command: &Command) -> CliRes
         Command::Init(_) | Command::Host(_) => return Ok(options),
         Command::ImportAcl(import) if import.dry_run => return Ok(options),
         Command::Backup(backup) if backup.is_offline() => return Ok(options),
+        Command::Migrate(command) if command.is_standalone(&options) => return Ok(options),
         _ => options.security.load()?,
     }
     let brokers_take_precedence = match command {
@@ -205,6 +210,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::Topic(command) => topics::run(&options, command).await,
         Command::Group(command) => groups::run(&options, command).await,
         Command::BrokerGroup(command) => broker_group::run(&options, command).await,
+        Command::Migrate(command) => Box::pin(migrate::run(&options, &command)).await,
         Command::Kv(command) => kv::run(&options, command).await,
         Command::Send(arguments) => send::run(&options, arguments).await,
         Command::Receive(arguments) => receive::run(&options, arguments).await,

@@ -57,6 +57,10 @@ impl SecurityOptions {
         Ok(())
     }
 
+    pub(crate) fn loaded(&self) -> &(Option<Credentials>, Option<Tls>) {
+        &self.loaded
+    }
+
     pub(crate) fn apply(&self, builder: ClientBuilder) -> ClientBuilder {
         let (credentials, tls) = self.loaded.clone();
         let builder = credentials.into_iter().fold(builder, ClientBuilder::credentials);
@@ -122,7 +126,7 @@ pub(crate) fn read_secret(path: &Path) -> CliResult<String> {
 }
 
 /// Returns the value of an environment variable, unless it is empty.
-fn variable(name: &str) -> CliResult<Option<String>> {
+pub(crate) fn variable(name: &str) -> CliResult<Option<String>> {
     let value = std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.into_string());
     value.transpose().map_err(|_| CliError::usage(format!("{name} is not valid UTF-8")))
 }

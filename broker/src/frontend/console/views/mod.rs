@@ -6,6 +6,7 @@ mod consumer_forms;
 mod consumers;
 mod dead_letters;
 mod message;
+mod migration;
 mod reset;
 mod rules;
 mod search;
@@ -88,6 +89,7 @@ fn view<'a>(session: &'a Session, path: &str) -> BoxFuture<'a, Result<Page>> {
         "/message" => message::show(session).boxed(),
         "/dead-letters" => dead_letters::overview(session).boxed(),
         "/dead-letters/group" => dead_letters::list(session).boxed(),
+        "/migration" => migration::show(session).boxed(),
         "/users" => users::list(session).boxed(),
         "/users/new" => async { users::new(session) }.boxed(),
         "/user" => users::show(session).boxed(),

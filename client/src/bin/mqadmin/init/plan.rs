@@ -18,6 +18,7 @@ pub(super) const NAME_API_PORT: u16 = 9876;
 /// RocketMQ's default.
 const DEFAULT_CLUSTER: &str = "DefaultCluster";
 const CLUSTER_BYTES_MAX: usize = 64;
+const PREFIX_BYTES_MAX: usize = 32;
 const INTERFACE_BYTES_MAX: usize = 15;
 const MEMBERS_MAX: usize = 9;
 
@@ -37,7 +38,10 @@ pub(super) struct Plan {
     pub ipv6: bool,
     pub secure: bool,
     pub rocketmq_defaults: bool,
+    pub allow_plaintext: bool,
+    pub delay_levels: Option<String>,
     groups: u8,
+    group_prefix: String,
 }
 
 /// A machine and the names of the nodes that it runs.
@@ -99,7 +103,10 @@ impl Plan {
                     .any(|name| is_ipv6(name)),
             secure: !arguments.insecure,
             rocketmq_defaults: arguments.rocketmq_defaults,
+            allow_plaintext: arguments.allow_plaintext,
+            delay_levels: arguments.delay_levels.clone(),
             groups: arguments.groups,
+            group_prefix: arguments.group_prefix.clone(),
             hosts,
         };
         plan.check_names()?;
@@ -198,7 +205,7 @@ impl Plan {
     /// Returns the name and the remoting port of each broker group.
     pub(super) fn groups(&self) -> impl Iterator<Item = (String, u16)> {
         let all = ('a'..='z').zip((BROKER_API_PORT..).step_by(10));
-        all.take(self.groups.into()).map(|(letter, port)| (format!("broker-{letter}"), port))
+        all.take(self.groups.into()).map(|(letter, port)| (format!("{}-{letter}", self.group_prefix), port))
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
@@ -286,6 +293,21 @@ fn cluster_name(name: &str) -> CliResult<String> {
         )));
     }
     Ok(name.to_owned())
+}
+
+pub(super) fn group_prefix(text: &str) -> Result<String, String> {
+    let is_valid = text.len() <= PREFIX_BYTES_MAX
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+    is_valid.then(|| text.to_owned()).ok_or_else(|| {
+        format!(
+            "expected 1 to {PREFIX_BYTES_MAX} letters, digits, '_' or '-', starting with a letter or digit"
+        )
+    })
+}
+
+pub(super) fn delay_levels(text: &str) -> Result<String, String> {
+    mq_remoting::delay_levels::parse(text).map(|_| Vec::from_iter(text.split_whitespace()).join(" "))
 }
 
 fn node_name(name: &str) -> CliResult<String> {

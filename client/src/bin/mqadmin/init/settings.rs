@@ -35,6 +35,7 @@ pub(super) fn broker(plan: &Plan, node: &str) -> String {
     let members: String = plan.brokers().map(member).collect();
     let name_servers = plan.name_server_addresses();
     let mut tables = vec![head(plan, node, "broker", &listeners)];
+    tables.extend(plan.delay_levels.iter().map(|levels| format!("delay_levels = \"{levels}\"\n")));
     tables.extend(plan.rocketmq_defaults.then(|| ROCKETMQ_DEFAULTS.to_owned()));
     tables.push(format!("[name]\nmembers = [\"{}\"]\n", name_servers.join("\", \"")));
     for (name, port) in plan.groups() {
@@ -68,9 +69,10 @@ fn tail(plan: &Plan) -> String {
     let dir = &plan.config_dir;
     let files = format!("certificate = \"{dir}/tls/node.pem\"\nkey = \"{dir}/tls/node.key\"\n");
     let name = plan.custom_node_name().map(|name| format!("name = \"{name}\"\n")).unwrap_or_default();
+    let mode = if plan.allow_plaintext { "permissive" } else { "required" };
     [
         timers,
-        format!("[tls]\nmode = \"required\"\n{files}"),
+        format!("[tls]\nmode = \"{mode}\"\n{files}"),
         format!("[node_tls]\nmode = \"required\"\nca = \"{dir}/tls/ca.pem\"\n{files}{name}"),
         "[auth]\nmode = \"required\"\n".to_owned(),
     ]

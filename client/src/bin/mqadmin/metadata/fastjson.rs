@@ -7,35 +7,11 @@ use serde_json::Value;
 
 /// The longest part of a value that a message shows.
 const SHOWN_CHARS: usize = 80;
+/// Reaches a consumer group's backoff, and ends a cycle of references.
+const EXPANDED_DEPTH: usize = 4;
 
 pub(super) fn parse(text: &str) -> Result<Value, String> {
-    serde_json::from_str(&quote_numeric_keys(text)).map_err(|error| format!("invalid JSON: {error}"))
-}
-
-fn quote_numeric_keys(text: &str) -> String {
-    let (mut quoted, mut rest) = (String::with_capacity(text.len()), text);
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '-';
-    while let Some(start) = rest.find(|c| c == '"' || is_numeric(c)) {
-        let (before, tail) = rest.split_at(start);
-        let is_string = tail.starts_with('"');
-        let end = if is_string { string_length(tail) } else { tail.find(|c| !is_numeric(c)) };
-        let (token, after) = tail.split_at(end.unwrap_or(tail.len()));
-        let quote = if !is_string && after.trim_start().starts_with(':') { "\"" } else { "" };
-        quoted.extend([before, quote, token, quote]);
-        rest = after;
-    }
-    quoted + rest
-}
-
-/// Returns the length of the string literal at the start of `text`, including its quotes.
-fn string_length(text: &str) -> Option<usize> {
-    let mut is_escaped = true;
-    let end = text.bytes().position(|byte| {
-        let is_end = byte == b'"' && !is_escaped;
-        is_escaped = byte == b'\\' && !is_escaped;
-        is_end
-    });
-    Some(end? + 1)
+    mq_remoting::fastjson::parse(text)
 }
 
 /// Follows a reference such as `{"$ref": "$.topicConfigTable.a\\-b.attributes"}`. Any other value is returned as it is.
@@ -53,6 +29,18 @@ fn resolve<'a>(root: &'a Value, value: &'a Value) -> Result<&'a Value, String> {
     let target =
         root.pointer(&pointer).filter(|target| path.starts_with('$') && target.get("$ref").is_none());
     target.ok_or_else(|| format!("cannot resolve the reference {}", shown(value)))
+}
+
+/// Replaces every reference among the values of objects with its target.
+pub(crate) fn expand_references(root: &Value) -> Result<Value, String> {
+    fn expand(root: &Value, value: &Value, depth: usize) -> Result<Value, String> {
+        let value = resolve(root, value)?;
+        let Some(object) = value.as_object().filter(|_| depth < EXPANDED_DEPTH) else {
+            return Ok(value.clone());
+        };
+        object.iter().map(|(key, inner)| Ok((key.clone(), expand(root, inner, depth + 1)?))).collect()
+    }
+    expand(root, root, 0)
 }
 
 /// Formats a value for a message.

@@ -24,6 +24,11 @@ pub(super) fn read(paths: &[PathBuf]) -> CliResult<Definitions> {
         all.consumer_groups.extend(found.consumer_groups);
         all.warnings.extend(found.warnings.iter().map(|warning| format!("{}: {warning}", path.display())));
     }
+    Ok(validated(all))
+}
+
+/// Excludes the items with invalid, internal or repeated names.
+pub(super) fn validated(all: Definitions) -> Definitions {
     let topics = checked(all.topics, |name| match is_derived(name) {
         true => Err(Exclusion::Skipped("brokers create retry and dead-letter topics on demand".to_owned())),
         false => Ok(names::topic(name).map_err(|error| error.to_string())?),
@@ -33,7 +38,7 @@ pub(super) fn read(paths: &[PathBuf]) -> CliResult<Definitions> {
             true => Err(Exclusion::Skipped("the mark of a retired broker group".to_owned())),
             false => Ok(names::group(name).map_err(|error| error.to_string())?),
         });
-    Ok(Definitions { topics, consumer_groups, warnings: all.warnings })
+    Definitions { topics, consumer_groups, warnings: all.warnings }
 }
 
 fn expand(path: &Path) -> CliResult<Vec<PathBuf>> {

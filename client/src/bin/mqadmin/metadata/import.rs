@@ -5,19 +5,21 @@ use std::path::PathBuf;
 use clap::Args;
 use mq_client::admin::AdminError;
 use mq_client::admin::cluster::Cluster;
+use mq_protocol::MessageType;
 use mq_protocol::feature_level::TOPIC_PLACEMENT;
 use mq_protocol::plan::{Inventory, PlanError};
 use parking_lot::Mutex;
+use serde_json::Value;
 
 use super::plan::Planner;
 use super::report::{self, Entry, Outcome};
-use super::{files, read_cluster};
+use super::{Definitions, files, read_cluster, rocketmq};
 use crate::error::{CliError, CliResult, with_flags};
 use crate::options::GlobalOptions;
 use crate::progress::Progress;
 use crate::topics;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Import {
     /// Exports of RaftMQ or RocketMQ, a RocketMQ broker's topics.json and subscriptionGroup.json, directories that
     /// contain such files, or `-` for standard input
@@ -62,12 +64,7 @@ pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
     let groups = options.all_broker_groups(&named).await?;
     let mut cluster = read_cluster(&groups, "nothing was imported").await?;
     cluster.inventory.ignores_placements = !groups.have_level(TOPIC_PLACEMENT).await;
-    let (planner, mut entries) = (Planner::new(import, &cluster.inventory, &definitions)?, Vec::new());
-    for index in 0..definitions.topics.len() + definitions.consumer_groups.len() {
-        let entry = planner.entry(&cluster.inventory, index);
-        cluster.inventory.reserve(&entry.plan);
-        entries.push(entry);
-    }
+    let (planner, mut entries) = plan(import, &mut cluster.inventory, &definitions)?;
 
     let mut invalid = 0;
     for entry in entries.iter_mut().filter(|entry| entry.outcome == Outcome::Failed) {
@@ -90,6 +87,39 @@ pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
     failure.map_or(Ok(()), |error| {
         Err(CliError::from(error).with_note("the import is incomplete; repeat the command to complete it"))
     })
+}
+
+fn plan<'a>(
+    import: &'a Import,
+    cluster: &mut Inventory,
+    definitions: &'a Definitions,
+) -> CliResult<(Planner<'a>, Vec<Entry>)> {
+    let (planner, mut entries) = (Planner::new(import, cluster, definitions)?, Vec::new());
+    for index in 0..definitions.topics.len() + definitions.consumer_groups.len() {
+        let entry = planner.entry(cluster, index);
+        cluster.reserve(&entry.plan);
+        entries.push(entry);
+    }
+    Ok((planner, entries))
+}
+
+/// Returns the default options and the definitions in an export of RocketMQ.
+fn of_export(export: &Value) -> CliResult<(Import, Definitions)> {
+    let import = Import { default_type: MessageType::Normal as u32, ..Import::default() };
+    Ok((import, files::validated(rocketmq::read(export).map_err(CliError::failed)?)))
+}
+
+/// Plans the import of an export of RocketMQ.
+pub(crate) fn preview(mut cluster: Inventory, export: &Value) -> CliResult<Vec<Entry>> {
+    let (import, definitions) = of_export(export)?;
+    Ok(plan(&import, &mut cluster, &definitions)?.1)
+}
+
+/// Imports the valid items in an export of RocketMQ.
+pub(crate) async fn valid_items(mut cluster: Cluster, export: &Value) -> CliResult<Vec<Entry>> {
+    let (import, definitions) = of_export(export)?;
+    let (planner, mut entries) = plan(&import, &mut cluster.inventory, &definitions)?;
+    apply(&cluster, &planner, &mut entries).await.map_or(Ok(entries), |error| Err(error.into()))
 }
 
 /// Sends the requests, marks the entries that fail, and returns the first error.

@@ -16,6 +16,9 @@ use mq_client::admin::cluster::{BrokerGroups, Cluster, Listing};
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
 use mq_protocol::plan::{GroupState, Name, Queues, display};
 
+pub(crate) use self::fastjson::expand_references;
+pub(crate) use self::report::Outcome;
+pub(crate) use self::rocketmq::{is_system_group, is_system_topic};
 use crate::error::CliResult;
 
 /// The copies of a topic or consumer group, by broker group.
@@ -79,7 +82,7 @@ struct Definitions {
 }
 
 /// Reads the broker groups that are not retired. Fails unless all respond, with a message that `failure` starts.
-async fn read_cluster(groups: &BrokerGroups, failure: &str) -> CliResult<Cluster> {
+pub(crate) async fn read_cluster(groups: &BrokerGroups, failure: &str) -> CliResult<Cluster> {
     let mut cluster = groups.read(Listing::Settings).await?;
     cluster.gaps.check(&format!("{failure}, because there is no result from"))?;
     if let Some(error) = cluster.not_found {

@@ -8,7 +8,7 @@ use crate::options::GlobalOptions;
 use crate::{output, printable};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Created,
     Updated,
     Unchanged,
@@ -29,7 +29,7 @@ impl Outcome {
         }
     }
 
-    fn describe(self, applied: bool) -> &'static str {
+    pub(crate) fn describe(self, applied: bool) -> &'static str {
         match self {
             Self::Created if !applied => "to create",
             Self::Updated if !applied => "to update",
@@ -39,7 +39,7 @@ impl Outcome {
 }
 
 /// What happens to one topic or consumer group.
-pub(super) struct Entry {
+pub(crate) struct Entry {
     pub kind: &'static str,
     pub name: Name,
     pub outcome: Outcome,

@@ -153,6 +153,15 @@ fn is_built_in(topic: &str) -> bool {
     topic == mq_protocol::predefined::BENCHMARK_TOPIC || is_reserved(names::topic(topic))
 }
 
+/// Clients send to the trace topic themselves, so it does not count.
+pub(crate) fn is_system_topic(name: &str) -> bool {
+    (name.starts_with("RMQ_SYS_") && name != names::TRACE_TOPIC) || name == PROXY_TOPIC || is_built_in(name)
+}
+
+pub(crate) fn is_system_group(name: &str) -> bool {
+    is_reserved(names::group(name)) || name.strip_prefix("CID_") == Some(PROXY_TOPIC)
+}
+
 fn is_reserved(checked: Result<(), names::Invalid>) -> bool {
     checked.is_err_and(|error| matches!(error.problem, Problem::Reserved))
 }
@@ -163,9 +172,7 @@ fn topic(
     layout: fn(QueueSettings) -> Layout,
     notes: &mut Vec<String>,
 ) -> Result<Topic, Exclusion> {
-    // Clients send to the trace topic themselves.
-    let is_internal = (name.starts_with("RMQ_SYS_") && name != names::TRACE_TOPIC) || name == PROXY_TOPIC;
-    if is_internal || is_built_in(name) {
+    if is_system_topic(name) {
         return Err(Exclusion::Skipped("a system topic".to_owned()));
     }
     check_name(name, "topicName", &mut fields)?;
@@ -239,7 +246,7 @@ fn consumer_group(
     mut fields: Fields<'_>,
     notes: &mut Vec<String>,
 ) -> Result<ConsumerGroup, Exclusion> {
-    if is_reserved(names::group(name)) || name.strip_prefix("CID_") == Some(PROXY_TOPIC) {
+    if is_system_group(name) {
         return Err(Exclusion::Skipped("a system group".to_owned()));
     }
     check_name(name, "groupName", &mut fields)?;

@@ -1,0 +1,171 @@
+//! This node's part in a live migration from RocketMQ: it follows the state that `mqadmin migrate` stores, and registers
+//! its broker groups in RocketMQ's name servers.
+
+pub(crate) mod registration;
+mod topics;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mq_protocol::cluster::kv_client::KvClient;
+use mq_protocol::cluster::{KvEntry, ListKvRequest, ListKvResponse};
+use mq_protocol::names::RETRY_PREFIX;
+use mq_remoting::listings::Route;
+use mq_remoting::migration::{Migration, STATE};
+use mq_remoting::peer::Peer;
+use mq_remoting::routes::{READ_ONLY_GROUPS, STABLE_ADDRESSES};
+use mq_remoting::{Frame, fastjson, request, response};
+use mq_runtime::{host_port, ticks};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::routes::NameServers;
+use crate::model::ErrorCode;
+
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Sends to an ordered topic fail until its next stage is published.
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(250);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// A client waits 3 s for its assignment.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The entries of the key-value store that decide a registration.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Settings {
+    migration: Migration,
+    stable_addresses: BTreeMap<String, String>,
+    read_only_groups: BTreeSet<String>,
+}
+
+/// The last known state of the migration. It stays in effect while the name servers have no quorum.
+#[derive(Debug, Default)]
+pub(crate) struct MigrationView {
+    settings: watch::Sender<Option<Arc<Settings>>>,
+    /// RocketMQ's name servers, in the order in which route queries try them.
+    peers: Mutex<Vec<Arc<Peer>>>,
+}
+
+impl MigrationView {
+    /// Follows the key-value store until `stop` is cancelled.
+    pub(crate) async fn run(self: Arc<Self>, servers: Arc<NameServers>, stop: CancellationToken) {
+        let follow = async {
+            let mut revision = None;
+            loop {
+                if let Err(error) = self.refresh(&servers, &mut revision).await {
+                    tracing::debug!(error, "failed to read the state of the migration");
+                }
+                ticks::next(if self.is_active() { ACTIVE_INTERVAL } else { IDLE_INTERVAL }).await;
+            }
+        };
+        stop.run_until_cancelled(follow).await;
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        self.settings.borrow().is_some()
+    }
+
+    fn current(&self) -> Option<Arc<Settings>> {
+        self.settings.borrow().clone()
+    }
+
+    async fn refresh(&self, servers: &NameServers, revision: &mut Option<u64>) -> Result<(), String> {
+        let request = ListKvRequest { namespace: STATE.to_owned(), limit: 1, ..ListKvRequest::default() };
+        let latest = Some(page(servers, &request).await?.revision);
+        if latest == *revision {
+            return Ok(());
+        }
+        match Migration::decode(&list(servers, STATE).await?) {
+            Ok(None) => self.adopt(None),
+            Ok(Some(migration)) => {
+                let (stable, read_only) =
+                    tokio::try_join!(list(servers, STABLE_ADDRESSES), list(servers, READ_ONLY_GROUPS))?;
+                let stable = stable
+                    .into_iter()
+                    .map(|entry| (entry.key, String::from_utf8_lossy(&entry.value).into_owned()));
+                self.adopt(Some(Settings {
+                    migration,
+                    stable_addresses: stable
+                        .filter(|(_, address)| host_port::check(address).is_ok())
+                        .collect(),
+                    read_only_groups: read_only.into_iter().map(|entry| entry.key).collect(),
+                }));
+            }
+            Err(error) => tracing::warn!(error, "ignoring a change of the migration"),
+        }
+        *revision = latest;
+        Ok(())
+    }
+
+    fn adopt(&self, new: Option<Settings>) {
+        let old = self.current();
+        if name_servers(old.as_deref()) != name_servers(new.as_ref()) {
+            let addresses = name_servers(new.as_ref());
+            tracing::info!(name_servers = ?addresses, "the source of the migration changed");
+            *self.peers.lock() =
+                addresses.iter().map(|address| Arc::new(Peer::new(address, ROUTE_TIMEOUT, None))).collect();
+        }
+        if old.as_deref() != new.as_ref() {
+            self.settings.send_replace(new.map(Arc::new));
+        }
+    }
+
+    /// Returns a topic's route in RocketMQ's name servers, or `None` if RocketMQ has none of its messages.
+    pub(crate) async fn shared_route(&self, topic: &str) -> Result<Option<Route>, String> {
+        let is_shared = |Settings { migration, .. }: &Settings| {
+            !migration.source.finished
+                && (migration.topics.contains_key(topic) || topic.starts_with(RETRY_PREFIX))
+        };
+        if !self.current().as_deref().is_some_and(is_shared) {
+            return Ok(None);
+        }
+        let (peers, mut errors) = (self.peers.lock().clone(), Vec::new());
+        for peer in peers {
+            match query(&peer, Frame::request(request::GET_ROUTEINFO_BY_TOPIC).with("topic", topic)).await {
+                Ok(route) => return Ok(Some(route)),
+                Err(error) => errors.push(format!("{}: {error}", peer.address())),
+            }
+            self.peers.lock().sort_by_key(|other| Arc::ptr_eq(other, &peer));
+        }
+        Err(errors.join("; "))
+    }
+}
+
+fn name_servers(settings: Option<&Settings>) -> &[String] {
+    settings.map_or(&[], |settings| &settings.migration.source.name_servers)
+}
+
+async fn call(peer: &Peer, request: Frame) -> Result<Frame, String> {
+    match peer.call(request).await.map_err(|error| error.to_string())? {
+        frame if frame.code == response::SUCCESS => Ok(frame),
+        Frame { code, remark, .. } => Err(format!("response code {code}: {remark}")),
+    }
+}
+
+async fn query<T: DeserializeOwned>(peer: &Peer, request: Frame) -> Result<T, String> {
+    fastjson::parse(&String::from_utf8_lossy(&call(peer, request).await?.body))
+}
+
+/// Reads one revision of a namespace of the key-value store.
+pub(crate) async fn list(servers: &NameServers, namespace: &str) -> Result<Vec<KvEntry>, String> {
+    let mut request = ListKvRequest { namespace: namespace.to_owned(), ..ListKvRequest::default() };
+    let mut entries = Vec::new();
+    loop {
+        let response = page(servers, &request).await?;
+        entries.extend(response.entries);
+        let Some(last) = entries.last().filter(|_| response.more) else { return Ok(entries) };
+        (request.after_namespace, request.after_key) = (last.namespace.clone(), last.key.clone());
+        request.revision = response.revision;
+    }
+}
+
+async fn page(servers: &NameServers, request: &ListKvRequest) -> Result<ListKvResponse, String> {
+    let send = |channel| async move { KvClient::new(channel).list_kv(request.clone()).await };
+    let mut response = servers.try_request(Instant::now() + READ_TIMEOUT, send).await?;
+    match response.result.take() {
+        Some(result) if result.code != ErrorCode::Ok as i32 => Err(result.message),
+        _ => Ok(response),
+    }
+}

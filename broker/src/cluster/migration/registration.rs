@@ -1,0 +1,212 @@
+//! Keeps a member registered in each of RocketMQ's name servers.
+//!
+//! A name server ties an address to its connection, and removes a broker group with its last address. It also ignores some
+//! registrations without an error, and RocketMQ 4 lets a deposed leader replace its successor. So every member reads the
+//! list of brokers back and corrects it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use mq_protocol::plan::Queues;
+use mq_raft::{GroupStatusView, Quorum};
+use mq_remoting::listings::{ClusterInfo, MASTER_ID};
+use mq_remoting::peer::Peer;
+use mq_remoting::{Frame, request};
+use mq_runtime::{random, ticks};
+use serde_json::{Map, json};
+use tokio_util::sync::CancellationToken;
+
+use super::topics::{self, Table};
+use super::{MigrationView, Settings, call, name_servers, query};
+use crate::group::{BrokerGroup, Groups};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+/// Generous, because a timeout closes the connection and so ends the registration.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to stay out of a restarted name server that RocketMQ's brokers, which register every 30 s, have not reached.
+/// Clients keep their routes while it has none, but would adopt one that lacks RocketMQ's queues.
+const RESTART_GRACE: Duration = Duration::from_secs(40);
+
+/// This node's member of a broker group.
+pub(crate) struct Member {
+    pub cluster: String,
+    pub broker_group: String,
+    /// Its remoting `host:port`.
+    pub address: String,
+    pub groups: Arc<Groups>,
+    pub migration: Arc<MigrationView>,
+    /// Cancelled at the start of a planned stop.
+    pub leaving: CancellationToken,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Registration {
+    id: u64,
+    address: String,
+    /// RocketMQ 5 gives a contested id to the higher one. It is 0 unless the member leads.
+    term: u64,
+    topics: Table,
+}
+
+/// The connection to one name server.
+struct Link {
+    peer: Peer,
+    /// Since when the name server has responded.
+    since: Instant,
+    sent: Option<(Registration, Instant)>,
+}
+
+impl Link {
+    fn new(address: &str) -> Self {
+        Self { peer: Peer::new(address, TIMEOUT, None), since: Instant::now(), sent: None }
+    }
+}
+
+impl Member {
+    /// Registers whenever there is a migration, until `stop` is cancelled.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let mut settings = self.migration.settings.subscribe();
+        let follow = async {
+            loop {
+                let addresses = name_servers(settings.borrow_and_update().as_deref()).to_vec();
+                let changed = settings.wait_for(|now| name_servers(now.as_deref()) != addresses);
+                tokio::select! {
+                    _ = join_all(addresses.iter().map(|address| self.keep_registered(address))), if !addresses.is_empty() => {}
+                    () = async { drop(changed.await) } => {}
+                }
+            }
+        };
+        stop.run_until_cancelled(follow).await;
+    }
+
+    async fn keep_registered(&self, name_server: &str) {
+        let (mut link, mut is_failing) = (Link::new(name_server), false);
+        let mut settings = self.migration.settings.subscribe();
+        loop {
+            let result = self.round(&mut link).await;
+            if let Err(error) = &result {
+                link.since = Instant::now();
+                if !is_failing {
+                    tracing::warn!(
+                        group = self.broker_group,
+                        name_server,
+                        error,
+                        "failed to register with RocketMQ"
+                    );
+                }
+            }
+            is_failing = result.is_err();
+            tokio::select! {
+                () = ticks::next(CHECK_INTERVAL) => {}
+                _ = settings.changed() => {}
+            }
+        }
+    }
+
+    fn serves(&self, group: &BrokerGroup) -> bool {
+        let status = group.raft.status();
+        let is_voter = status.members.iter().any(|member| member.id == status.node_id && member.voter);
+        let has_ended = status.quorum == Quorum::Removed || group.has_stopped() || group.is_retired();
+        is_voter && !has_ended && (group.leads() || !self.leaving.is_cancelled())
+    }
+
+    async fn round(&self, link: &mut Link) -> Result<(), String> {
+        let Some(group) = self.groups.named(&self.broker_group).filter(|group| self.serves(group)) else {
+            *link = Link::new(link.peer.address());
+            return Ok(());
+        };
+        let ClusterInfo { mut brokers } =
+            query(&link.peer, Frame::request(request::GET_BROKER_CLUSTER_INFO)).await?;
+        let Some(settings) = self.migration.current() else { return Ok(()) };
+        let source = &settings.migration.source;
+        if brokers.is_empty() && !source.finished && link.since.elapsed() < RESTART_GRACE {
+            return Ok(());
+        }
+        let own = brokers.remove(&group.name);
+        if source.masters.contains(&group.name) || own.as_ref().is_some_and(|own| own.cluster != self.cluster)
+        {
+            return Err("a RocketMQ broker has the name of this broker group".to_owned());
+        }
+        let (listed, status) = (own.unwrap_or_default().addresses, group.raft.status());
+        if let Some(mut wanted) = self.wanted(&settings, group, &status, &listed) {
+            // A name server keeps a topic that a later table omits.
+            let earlier =
+                link.sent.iter().filter(|_| wanted.id == MASTER_ID).flat_map(|(sent, _)| &sent.topics);
+            for (name, queues) in earlier {
+                wanted.topics.entry(name.clone()).or_insert(Queues { permission: 0, ..*queues });
+            }
+            let is_current =
+                link.sent.as_ref().is_some_and(|(sent, at)| *sent == wanted && at.elapsed() < RENEW_INTERVAL);
+            if !is_current || listed.get(&wanted.id) != Some(&wanted.address) {
+                call(&link.peer, self.encode(&wanted)).await?;
+                link.sent = Some((wanted, Instant::now()));
+                return Ok(());
+            }
+        }
+        // Clients send heartbeats to every address of a route, and stall on a dead one.
+        let is_obsolete = |id: u64| {
+            settings.stable_addresses.contains_key(&group.name)
+                || status.unreachable.contains_key(&id)
+                || status.members.iter().all(|member| member.id != id)
+        };
+        for (&id, address) in &listed {
+            if group.leads() && id != MASTER_ID && *address != self.address && is_obsolete(id) {
+                call(&link.peer, self.request(request::UNREGISTER_BROKER, id, address)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn wanted(
+        &self,
+        settings: &Settings,
+        group: &BrokerGroup,
+        status: &GroupStatusView,
+        listed: &BTreeMap<u64, String>,
+    ) -> Option<Registration> {
+        let (stable, leads) = (settings.stable_addresses.get(&group.name), group.leads());
+        let (address, master) = (stable.unwrap_or(&self.address).clone(), listed.get(&MASTER_ID));
+        let mut topics = topics::predefined(&self.cluster, &group.name);
+        // Every member forwards, so any can stand in until a leader replaces it.
+        if leads || master.is_none() {
+            topics.extend(topics::published(settings, group, &group.open().ok()?.view));
+            return Some(Registration {
+                id: MASTER_ID,
+                address,
+                term: if leads { status.term.0 } else { 0 },
+                topics,
+            });
+        }
+        let is_slave = stable.is_none() && master != Some(&address) && status.quorum == Quorum::Reached;
+        is_slave.then_some(Registration { id: status.node_id, address, term: 0, topics })
+    }
+
+    fn request(&self, code: i32, id: u64, address: &str) -> Frame {
+        Frame::request(code)
+            .with("clusterName", &self.cluster)
+            .with("brokerName", &self.broker_group)
+            .with("brokerId", id)
+            .with("brokerAddr", address)
+    }
+
+    fn encode(&self, Registration { id, address, term, topics }: &Registration) -> Frame {
+        let config = |(name, Queues { read, write, permission }): (&String, &Queues)| {
+            (
+                name.clone(),
+                json!({ "topicName": name, "readQueueNums": read, "writeQueueNums": write, "perm": permission }),
+            )
+        };
+        // A name server applies a table only if its version differs from the last one of that address.
+        let version = json!({ "stateVersion": term, "timestamp": 0, "counter": random::u64() >> 1 });
+        let table =
+            json!({ "dataVersion": version, "topicConfigTable": Map::from_iter(topics.iter().map(config)) });
+        self.request(request::REGISTER_BROKER, *id, address)
+            .with("haServerAddr", address)
+            .with("compressed", false)
+            .with("bodyCrc32", 0)
+            .with_json(&json!({ "filterServerList": [], "topicConfigSerializeWrapper": table }))
+    }
+}

@@ -1,0 +1,180 @@
+//! Copies RocketMQ's topics, consumer groups, subscriptions and consume modes to RaftMQ.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mq_protocol::MessageType;
+use mq_protocol::cluster::reset_offset_request::To;
+use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest, QueueOffsetsRequest, ResetOffsetRequest};
+use mq_protocol::names::TRACE_TOPIC;
+use mq_protocol::plan::{Inventory, READ, Scope, WRITE, display};
+use mq_remoting::migration::Move;
+use mq_remoting::{Frame, request, response};
+use serde_json::{Map, Value, json};
+
+use super::context::{Context, View, name};
+use super::rocketmq::{RocketMq, TopicConfig};
+use super::store::repeatable;
+use crate::error::{CliError, CliResult};
+use crate::metadata::{Outcome, import};
+use crate::topics::QUEUES_MAX;
+
+const GET_ALL_MESSAGE_REQUEST_MODE: i32 = 402;
+
+/// Returns a topic's settings with the queues of all masters.
+fn total(old: &RocketMq, topic: &str) -> Option<TopicConfig> {
+    let total = old.copies(topic).map(|(_, copy)| copy.clone()).reduce(|sum, copy| TopicConfig {
+        read_queue_nums: sum.read_queue_nums.saturating_add(copy.read_queue_nums),
+        write_queue_nums: sum.write_queue_nums.saturating_add(copy.write_queue_nums),
+        perm: sum.perm | copy.perm,
+        ..sum
+    })?;
+    Some(TopicConfig { perm: total.perm & (READ | WRITE), ..total })
+}
+
+/// Describes all consumer groups, and the topics that `new` lacks, as RocketMQ's `exportMetadata` does.
+pub(super) fn export(old: &RocketMq, new: &Inventory) -> Value {
+    let missing =
+        old.topics().into_iter().chain([TRACE_TOPIC]).filter(|topic| new.topic(&name(topic)).is_empty());
+    let topics: BTreeMap<_, _> = missing.filter_map(|topic| Some((topic, total(old, topic)?))).collect();
+    let group = |group: &str| {
+        // A master that created the group on first use has the defaults, so the copy that differs from them wins.
+        let copies = old.masters.iter().filter_map(|master| master.groups.get(group));
+        let edits = |copy: &&Value| (copy["consumeMessageOrderly"] == true, copy["retryMaxTimes"] != 16);
+        let mut settings = copies.max_by_key(edits)?.as_object()?.clone();
+        // RaftMQ makes a group ordered if it first appears on a FIFO topic.
+        settings.retain(|key, value| key != "consumeMessageOrderly" || *value == true);
+        Some((group.to_owned(), settings.into()))
+    };
+    let groups: Map<_, _> = old.groups().into_iter().filter_map(group).collect();
+    json!({ "exportTime": 0, "topicConfigTable": topics, "subscriptionGroupTable": groups })
+}
+
+/// Imports the metadata, and records the masters and topics that are new. Invalid topics stay out of the migration.
+pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
+    let export = export(&view.old, &view.new.inventory);
+    let entries = match cx.dry_run {
+        true => import::preview(view.new.inventory.clone(), &export)?,
+        false => import::valid_items(cx.cluster().await?, &export).await?,
+    };
+    for entry in
+        entries.iter().filter(|entry| ![Outcome::Unchanged, Outcome::Skipped].contains(&entry.outcome))
+    {
+        let text = format!("{} ({})", entry.outcome.describe(!cx.dry_run), entry.details.join("; "));
+        cx.step(&format!("{} {}", entry.kind, display(&entry.name)), text);
+    }
+    if cx.dry_run {
+        return Ok(());
+    }
+    view.new = cx.cluster().await?;
+    let mut source = view.store.source.clone();
+    source.masters.extend(view.old.masters.iter().map(|master| master.name.clone()));
+    view.store.put_source(&cx.admin, source).await?;
+    for topic in view.old.topics() {
+        if !view.store.topics.contains_key(topic) && !view.copies(topic).is_empty() {
+            view.store.put_topic(&cx.admin, topic, Move::default()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Leaves a topic that is about to move in order with one copy, because several cannot enter a route at the same instant.
+pub(super) async fn gather(cx: &Context<'_>, view: &View, topic: &str) -> CliResult {
+    let copies = view.copies(topic);
+    if copies.len() > 1 && copies.iter().any(|(_, copy)| copy.takes_fifo()) || end(cx, view, topic).await? > 0
+    {
+        return Err(CliError::rejected(format!(
+            "topic {topic} must be empty on RaftMQ, and if FIFO in one broker group, to move in order; delete it there"
+        )));
+    }
+    let fifo_topics = |group: &str| {
+        view.new.inventory.groups[group].topics.values().filter(|copy| copy.takes_fifo()).count()
+    };
+    let Some(&(home, _)) =
+        copies.iter().filter(|(_, copy)| !copy.takes_fifo()).min_by_key(|(group, _)| fifo_topics(group))
+    else {
+        return Ok(());
+    };
+    for (group, _) in copies.iter().filter(|(group, _)| *group != home) {
+        let request =
+            DeleteTopicRequest { group: (*group).to_owned(), name: topic.to_owned(), ..Default::default() };
+        cx.admin.delete_topic(request).await.map_err(repeatable)?;
+    }
+    let request = PutTopicRequest {
+        name: topic.to_owned(),
+        queues: total(&view.old, topic).map(|total| total.write_queue_nums.clamp(1, QUEUES_MAX)),
+        // gRPC producers depend on a type that the topic already has.
+        message_type: view.old.message_type(topic).is_none().then_some(MessageType::Fifo as u32),
+        allow_reorder: true,
+        ..PutTopicRequest::default()
+    };
+    cx.admin.create_topic(request, &Scope::Default).await?;
+    cx.step(topic, format!("has all its queues in {home}"));
+    Ok(())
+}
+
+/// Returns the sum of the maximum offsets of a topic's queues in RaftMQ.
+pub(super) async fn end(cx: &Context<'_>, view: &View, topic: &str) -> CliResult<u64> {
+    let mut end = 0;
+    for (group, _) in view.copies(topic) {
+        let request =
+            QueueOffsetsRequest { group: group.to_owned(), topic: topic.to_owned(), ..Default::default() };
+        let queues = cx.admin.queue_offsets(request).await?.topic.unwrap_or_default().queue_info;
+        end += queues.iter().map(|queue| queue.max_offset).sum::<u64>();
+    }
+    Ok(end)
+}
+
+/// Prepares topics for the consumer groups that read them on RocketMQ, before RaftMQ takes their sends.
+pub(super) async fn subscribe(cx: &Context<'_>, view: &View, topics: &[&str]) -> CliResult {
+    let mut modes = Vec::new();
+    for master in &view.old.masters {
+        let request = Frame::request(GET_ALL_MESSAGE_REQUEST_MODE);
+        modes.extend(master.server.find::<Value>(request, response::REQUEST_CODE_NOT_SUPPORTED).await?);
+    }
+    for broker_group in view.new.inventory.groups.keys() {
+        for copy in cx.admin.backlog(broker_group).await? {
+            let (topic, known) = (
+                copy.name.as_str(),
+                BTreeSet::from_iter(copy.consumers.iter().map(|group| group.name.as_str())),
+            );
+            let Some(state) =
+                view.store.topics.get(topic).filter(|_| copy.namespace.is_empty() && topics.contains(&topic))
+            else {
+                continue;
+            };
+            // Without a subscription, a group that is stopped now could start after the first messages.
+            for &group in view
+                .old
+                .subscribers(topic)
+                .difference(&known)
+                .filter(|group| !state.abandoned.contains(**group))
+            {
+                let request = ResetOffsetRequest {
+                    group: broker_group.clone(),
+                    topic: topic.to_owned(),
+                    subscription_group: group.to_owned(),
+                    to: Some(To::StoreTime(0)),
+                    ..ResetOffsetRequest::default()
+                };
+                cx.admin.reset_offset(request).await.map_err(repeatable)?;
+            }
+            let of_topic = modes.iter().filter_map(|table| table["messageRequestModeMap"][topic].as_object());
+            for mode in BTreeMap::from_iter(of_topic.flatten().filter(|(group, _)| view.old.has_group(group)))
+                .values()
+            {
+                let request = Frame::request(request::SET_MESSAGE_REQUEST_MODE).with_json(mode);
+                cx.broker_group(view, broker_group)?.call(request).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether RocketMQ has a master or a consumer group that [`adopt`] has not seen.
+pub(super) fn is_behind(view: &View) -> bool {
+    view.old.masters.iter().any(|master| !view.store.source.masters.contains(&master.name))
+        || view.old.groups().into_iter().any(|group| {
+            mq_protocol::names::group(group).is_ok()
+                && view.new.inventory.consumer_group(&name(group)).is_empty()
+        })
+}

@@ -1,0 +1,168 @@
+//! `migrate start` and `migrate leave`: join RocketMQ's name servers, and withdraw from them.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
+use mq_remoting::migration::{Direction, Kind, MEASUREMENTS, Remainder, Source, Stage};
+use mq_runtime::host_port::split_list;
+
+use super::context::{Context, View};
+use super::report::Report;
+use super::rocketmq::RocketMq;
+use super::round::{self, Verdict};
+use super::store::{Store, repeatable};
+use super::{Change, backlog, catalog, check, dead_letters, finish, routes};
+use crate::error::{CliError, CliResult};
+use crate::options::{GlobalOptions, address_list, time_limit};
+use crate::output;
+
+const DEFAULT_ROUTE_REFRESH_MS: u64 = 30_000;
+/// How long `leave` waits for the brokers to close their connections.
+const WITHDRAWAL_TIME: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Args)]
+pub(crate) struct Start {
+    /// All of RocketMQ's name servers as host:port, separated by `,` or `;`. RaftMQ's brokers connect to them too
+    #[arg(long, value_name = "ADDRESSES", value_parser = address_list)]
+    from: String,
+    /// The longest interval at which an application refreshes its routes or rebalances [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = time_limit)]
+    route_refresh: Option<Duration>,
+    /// Stop waiting for a RocketMQ broker that is gone for good. Its messages are lost
+    #[arg(long, value_name = "NAME")]
+    forget_broker: Vec<String>,
+    #[command(flatten)]
+    change: Change,
+}
+
+pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResult {
+    let Start { from, route_refresh, forget_broker, change } = arguments;
+    let cx = &Context::new(options, &change.security, change.dry_run)?;
+    let store = Store::read(&cx.admin).await?;
+    let mut source = Source { name_servers: split_list(from), ..store.source.clone() };
+    for broker in forget_broker.iter().filter(|broker| !source.masters.remove(*broker)) {
+        output::warning(format!("the migration does not wait for a broker {broker:?}"));
+    }
+    let known = if store.is_started { source.route_refresh_ms } else { DEFAULT_ROUTE_REFRESH_MS };
+    source.route_refresh_ms = route_refresh.map_or(known, |time| time.as_millis() as u64);
+    let mut view =
+        View { old: RocketMq::read(&cx.rocketmq, &source).await?, new: cx.cluster().await?, store };
+    check::require_ready(cx, &view).await?;
+    source.raftmq_cluster = cx.cluster_name().await?;
+    source.masters.extend(view.old.masters.iter().map(|master| master.name.clone()));
+    let groups = Vec::from_iter(view.new.inventory.groups.keys().cloned()).join(", ");
+    let name_servers = source.name_servers.join(", ");
+    if cx.dry_run {
+        catalog::adopt(cx, &mut view).await?;
+        cx.step(&groups, format!("would register at {name_servers}"));
+        return Ok(());
+    }
+    view.store.put_source(&cx.admin, source).await?;
+    let round = async |view: &mut View| {
+        let other = [view.unknown(), routes::unregistered(view)].concat();
+        if view.unknown().is_empty() {
+            catalog::adopt(cx, view).await?;
+        }
+        if other.is_empty() {
+            cx.step(&groups, format!("registered at {name_servers}"));
+        }
+        Ok((
+            if other.is_empty() { Verdict::Done } else { Verdict::Waiting },
+            Report { other, ..Report::new(&view.store) },
+        ))
+    };
+    round::repeat(cx, ("registering", change.within), round).await
+}
+
+pub(super) async fn leave(options: &GlobalOptions, change: &Change) -> CliResult {
+    let cx = &Context::new(options, &change.security, change.dry_run)?;
+    let store = Store::read(&cx.admin).await?;
+    if !store.is_started {
+        cx.step("migration", "there is none");
+        return Ok(());
+    }
+    let round = async |view: &mut View| {
+        let report =
+            if view.store.source.finished { running_brokers(view) } else { unreturned(cx, view).await? };
+        if report.of_topics().next().is_some() || !report.other.is_empty() {
+            return Ok((Verdict::Waiting, report));
+        }
+        if !cx.dry_run {
+            delete_state(cx, view).await?;
+        }
+        Ok((Verdict::Done, Report::new(&view.store)))
+    };
+    round::repeat(cx, ("leaving", change.within), round).await?;
+    let (start, source) = (Instant::now(), &store.source);
+    while !cx.dry_run {
+        let listings = RocketMq::read(&cx.rocketmq, source).await?.name_servers;
+        let mut brokers = listings.iter().flat_map(|(_, info)| &info.brokers);
+        let Some((group, _)) = brokers.find(|(_, data)| data.cluster == source.raftmq_cluster) else { break };
+        if start.elapsed() > WITHDRAWAL_TIME {
+            return Err(CliError::unavailable(format!(
+                "{group} is still registered; its brokers withdraw once they reach RaftMQ's name servers"
+            )));
+        }
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
+    cx.step(
+        "migration",
+        format!("{} {}", if cx.dry_run { "would leave" } else { "left" }, source.name_servers.join(", ")),
+    );
+    Ok(())
+}
+
+/// While one of these runs, applications cannot have changed their address safely.
+fn running_brokers(view: &View) -> Report {
+    let text = "still running; stop RocketMQ's brokers, then change the applications' address";
+    let other =
+        view.old.masters.iter().map(|master| Remainder::new(Kind::Route, text).on(&master.name)).collect();
+    Report { other, ..Report::new(&view.store) }
+}
+
+/// Returns what would be stranded on RaftMQ if the migration were called off.
+async fn unreturned(cx: &Context<'_>, view: &View) -> CliResult<Report> {
+    let mut topics = round::all_topics(view);
+    topics.retain(|_, state| state.stage > Stage::Announced);
+    if let Some((topic, state)) =
+        topics.iter().find(|(_, state)| (state.direction, state.stage) != (Direction::Back, Stage::Drained))
+    {
+        return Err(CliError::rejected(format!(
+            "topic {topic} is {state}; first complete `mqadmin migrate finish`, or `mqadmin migrate back --all`"
+        )));
+    }
+    let mut report = round::assess(cx, view, &topics).await?;
+    report.other.retain(|remainder| remainder.kind == Kind::Unknown && !topics.is_empty());
+    for broker_group in view.new.inventory.groups.keys() {
+        for (topic, copy) in backlog::on_raftmq(cx, broker_group).await? {
+            let counts = |group: &&str| {
+                view.old.has_group(group) && topics.values().all(|state| !state.abandoned.contains(*group))
+            };
+            if let (Some(group), count @ 1..) =
+                (topic.strip_prefix(RETRY_PREFIX).filter(counts), backlog::retries(&copy))
+            {
+                report.other.push(
+                    Remainder::new(Kind::Retries, "not consumed").on(broker_group).of(group).count(count),
+                );
+            }
+        }
+    }
+    Ok(report)
+}
+
+async fn delete_state(cx: &Context<'_>, view: &mut View) -> CliResult {
+    if !view.store.source.finished {
+        finish::undo(cx, view).await?;
+        let topics = view.new.inventory.topic_names().into_iter();
+        for (_, topic) in topics.filter(|(_, topic)| topic.starts_with(DEAD_LETTER_PREFIX)) {
+            output::warning(format!("the dead letters in {topic} stay on RaftMQ"));
+        }
+    }
+    for namespace in [MEASUREMENTS, dead_letters::PROGRESS] {
+        for entry in cx.admin.list_kv(namespace).await?.entries {
+            cx.admin.delete_kv(namespace, &entry.key, None).await.map_err(repeatable)?;
+        }
+    }
+    view.store.delete(&cx.admin).await
+}

@@ -1,0 +1,267 @@
+//! `migrate move` and `migrate back`.
+
+use std::collections::BTreeMap;
+
+use clap::{Args, ValueEnum};
+use mq_protocol::plan::WRITE;
+use mq_remoting::migration::{Direction, Move, Stage};
+
+use super::context::{Context, View, name};
+use super::report::Report;
+use super::round::{self, Verdict};
+use super::{Change, catalog, check, consumers, finish, routes, stages};
+use crate::error::{CliError, CliResult};
+use crate::options::GlobalOptions;
+use crate::output;
+
+#[derive(Debug, Args)]
+pub(crate) struct Forward {
+    /// Keep the order of each producer's keys. Sends fail briefly, and new messages wait until the old ones are consumed
+    /// [default for FIFO topics]
+    #[arg(long, conflicts_with = "unordered")]
+    ordered: bool,
+    /// Move without a pause; new messages may overtake old ones. With --all, FIFO topics stay ordered [default for topics
+    /// of other types, except MIXED]
+    #[arg(long)]
+    unordered: bool,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Topics, separated by commas
+    #[arg(short = 't', long, value_name = "NAME", value_delimiter = ',', required_unless_present = "all")]
+    topic: Vec<String>,
+    /// All topics
+    #[arg(long, conflicts_with = "topic")]
+    all: bool,
+    /// Reject sends to ordered topics for two route refreshes, which also keeps the order of keys that producers share
+    #[arg(long)]
+    pause: bool,
+    /// Stage at which to stop
+    #[arg(long, value_name = "STAGE", default_value = "drained")]
+    until: Goal,
+    /// Consumer groups that no longer read these topics, separated by commas. They lose their backlog and retries there
+    #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    abandon: Vec<String>,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Goal {
+    Reading,
+    Switched,
+    Drained,
+}
+
+struct Request<'a> {
+    selection: &'a Selection,
+    direction: Direction,
+    ordered: Option<bool>,
+}
+
+pub(super) async fn forward(
+    options: &GlobalOptions,
+    Forward { ordered, unordered, selection }: &Forward,
+) -> CliResult {
+    Request {
+        selection,
+        direction: Direction::Forward,
+        ordered: (*ordered || *unordered).then_some(*ordered),
+    }
+    .run(options)
+    .await
+}
+
+pub(super) async fn back(options: &GlobalOptions, selection: &Selection) -> CliResult {
+    Request { selection, direction: Direction::Back, ordered: None }.run(options).await
+}
+
+impl Request<'_> {
+    async fn run(&self, options: &GlobalOptions) -> CliResult {
+        let Selection { change, until, .. } = self.selection;
+        let cx = &Context::new(options, &change.security, change.dry_run)?;
+        let goal = match until {
+            Goal::Reading => Stage::Reading,
+            Goal::Switched => Stage::Switched,
+            Goal::Drained => Stage::Drained,
+        };
+        let mut begun: Option<BTreeMap<String, Move>> = None;
+        let round = async |view: &mut View| {
+            let mut topics = round::all_topics(view);
+            topics.retain(|topic, _| {
+                begun.as_ref().map_or_else(|| self.selects(topic), |begun| begun.contains_key(topic))
+            });
+            if !view.unknown().is_empty() {
+                return Ok((Verdict::Waiting, Report::unknown(&view.store, &topics, view.unknown())));
+            }
+            if begun.is_none() {
+                let planned = self.plan(cx, view, topics.clone()).await?;
+                catalog::adopt(cx, view).await?;
+                if cx.dry_run {
+                    planned.iter().for_each(|(topic, state)| preview(cx, view, topic, state, goal));
+                    return Ok((Verdict::Done, round::assess(cx, view, &topics).await?));
+                }
+                self.begin(cx, view, &planned).await?;
+                return Ok((Verdict::Changing, Report::unmeasured(&view.store, begun.insert(planned))));
+            }
+            if let Some((topic, _)) = topics.iter().find(|(_, state)| state.direction != self.direction) {
+                return Err(CliError::rejected(format!(
+                    "another command has turned the move of topic {topic}"
+                )));
+            }
+            if catalog::is_behind(view) {
+                catalog::adopt(cx, view).await?;
+            }
+            round::advance(cx, view, topics, goal).await
+        };
+        round::repeat(cx, ("moving", change.within), round).await
+    }
+
+    fn selects(&self, topic: &str) -> bool {
+        self.selection.all || self.selection.topic.iter().any(|named| named == topic)
+    }
+
+    /// Returns the state with which each topic starts or continues. Changes nothing.
+    async fn plan(
+        &self,
+        cx: &Context<'_>,
+        view: &View,
+        mut topics: BTreeMap<String, Move>,
+    ) -> CliResult<BTreeMap<String, Move>> {
+        let Selection { topic: named, abandon, pause, .. } = self.selection;
+        if let Some(topic) = named.iter().find(|topic| !topics.contains_key(*topic)) {
+            return Err(CliError::not_found(format!("RocketMQ has no application topic {topic:?}")));
+        }
+        let is_unknown = |group: &&String| {
+            !view.old.has_group(group) && view.new.inventory.consumer_group(&name(group)).is_empty()
+        };
+        if let Some(group) = abandon.iter().find(is_unknown) {
+            return Err(CliError::not_found(format!("--abandon: there is no consumer group {group:?}")));
+        }
+        if self.direction == Direction::Back {
+            let unmoved = topics.extract_if(.., |_, state| state.stage == Stage::Announced);
+            unmoved.for_each(|(topic, _)| cx.step(&topic, "has not left RocketMQ"));
+        }
+        let new = Vec::from_iter(
+            topics
+                .iter()
+                .filter(|(_, state)| state.stage == Stage::Announced)
+                .map(|(topic, _)| topic.as_str()),
+        );
+        let mut orderly = BTreeMap::new();
+        if !new.is_empty() {
+            check::require_movable(view, &new).await?;
+            if self.ordered.is_none() || self.selection.all {
+                orderly = consumers::orderly(&view.old, &new).await?;
+            }
+        }
+        for (topic, state) in &mut topics {
+            let ordered = self.is_ordered(view, topic, state, orderly.get(topic));
+            state.ordered = ordered.map_err(|reason| CliError::usage(format!("topic {topic} {reason}")))?;
+            let was_open = state.stage >= Stage::Switched && state.direction == Direction::Forward;
+            *state = stages::turn(state, self.direction)
+                .map_err(|reason| CliError::rejected(format!("topic {topic}: {reason}")))?;
+            state.pause |= *pause && state.ordered;
+            state.abandoned.extend(abandon.iter().cloned());
+            if state.ordered && state.stage <= Stage::Reading {
+                limit_masters(view, topic, state, was_open).await?;
+            }
+        }
+        if *pause && topics.values().all(|state| !state.ordered) {
+            return Err(CliError::usage("--pause applies to ordered topics, and none is selected"));
+        }
+        Ok(topics)
+    }
+
+    fn is_ordered(
+        &self,
+        view: &View,
+        topic: &str,
+        state: &Move,
+        orderly_group: Option<&String>,
+    ) -> Result<bool, String> {
+        let (kind, is_named) = (view.old.message_type(topic), !self.selection.all);
+        match (self.ordered, orderly_group) {
+            (Some(wanted), _) if state.stage > Stage::Announced && wanted != state.ordered && is_named => {
+                Err(format!(
+                    "is already moving as an {} topic",
+                    if state.ordered { "ordered" } else { "unordered" }
+                ))
+            }
+            _ if state.stage > Stage::Announced => Ok(state.ordered),
+            (Some(false), _) if kind == Some("FIFO") && is_named => {
+                Err("is a FIFO topic; remove --unordered".to_owned())
+            }
+            (Some(wanted), _) if wanted || is_named => Ok(wanted),
+            _ if kind == Some("FIFO") || state.ordered => Ok(true),
+            (_, Some(group)) => {
+                Err(format!("has the orderly consumer group {group}; name it with --ordered or --unordered"))
+            }
+            (None, _) if matches!(kind, None | Some("MIXED")) => {
+                Err("has no type that tells whether order matters; pass --ordered or --unordered".to_owned())
+            }
+            _ => Ok(false),
+        }
+    }
+
+    async fn begin(&self, cx: &Context<'_>, view: &mut View, topics: &BTreeMap<String, Move>) -> CliResult {
+        if self.direction == Direction::Back && !topics.is_empty() {
+            finish::undo(cx, view).await?;
+        }
+        for (topic, state) in topics {
+            if state.ordered && state.stage == Stage::Announced {
+                catalog::gather(cx, view, topic).await?;
+                view.new = cx.cluster().await?;
+            }
+            view.store.put_topic(&cx.admin, topic, state.clone()).await?;
+            cx.step(topic, state);
+        }
+        Ok(())
+    }
+}
+
+/// Handles name servers that change the masters of an ordered topic only one after another. Producers that find no queue
+/// ask for the route at every send, so some would see the first master alone.
+async fn limit_masters(view: &View, topic: &str, state: &mut Move, is_returning: bool) -> CliResult {
+    let writable = view
+        .old
+        .copies(topic)
+        .filter(|(master, copy)| state.permissions.get(&master.name).unwrap_or(&copy.perm) & WRITE != 0);
+    let writable = Vec::from_iter(writable.map(|(master, copy)| (copy.write_queue_nums, &master.name)));
+    if writable.len() < 2
+        || state.only_master.is_some()
+        || routes::can_change_atomically(&view.old, topic).await?
+    {
+        return Ok(());
+    }
+    let consequence = match writable.into_iter().max().filter(|_| is_returning) {
+        Some((_, master)) => format!("only {} will take its sends", state.only_master.insert(master.clone())),
+        None => "a producer that refreshes its route between them moves its keys, as when a master stops"
+            .to_owned(),
+    };
+    output::warning(format!(
+        "topic {topic}: RocketMQ 4's name servers change one master at a time, so {consequence}"
+    ));
+    Ok(())
+}
+
+fn preview(cx: &Context<'_>, view: &View, topic: &str, state: &Move, goal: Stage) {
+    let end = Move {
+        stage: goal.max(state.stage),
+        held: state.ordered && goal == Stage::Switched,
+        ..state.clone()
+    };
+    let masters = view.old.copies(topic).map(|(master, copy)| {
+        let original = state.permissions.get(&master.name).copied().unwrap_or(copy.perm);
+        format!(
+            "{} on {}, ",
+            output::permission_name(end.rocketmq_permission(&master.name, original)),
+            master.name
+        )
+    });
+    let own = output::permission_name(end.raftmq_permission());
+    cx.step(topic, format!("would become {end}: {}{own} on RaftMQ", String::from_iter(masters)));
+}

@@ -1,0 +1,275 @@
+//! Reads a RocketMQ cluster: its masters with their settings, topics, consumer groups, offsets and queues.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use futures::future::join_all;
+use mq_protocol::message::Record;
+use mq_protocol::message::record::total_size;
+use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX, TRACE_TOPIC};
+use mq_remoting::listings::{ClusterInfo, MASTER_ID};
+use mq_remoting::migration::Source;
+use mq_remoting::{Frame, request, response};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use super::remote::{Pool, Server};
+use crate::error::{CliError, CliResult};
+use crate::metadata::{expand_references, is_system_group, is_system_topic};
+
+/// Exists on every broker, so a pull creates no group.
+const READER_GROUP: &str = "TOOLS_CONSUMER";
+/// A pull with this flag carries its subscription, and commits no offset.
+const PULL_WITH_SUBSCRIPTION: u32 = 4;
+const PULL_BATCH: u32 = 32;
+
+pub(super) struct RocketMq {
+    /// Those that responded, with the brokers that they list.
+    pub name_servers: Vec<(Server, ClusterInfo)>,
+    pub masters: Vec<Master>,
+    /// The brokers that have no master in any name server.
+    pub without_master: Vec<String>,
+    /// The servers that did not respond, with the name of each broker.
+    pub failures: Vec<(Option<String>, CliError)>,
+}
+
+pub(super) struct Master {
+    pub name: String,
+    pub cluster: String,
+    pub server: Server,
+    /// Includes passwords.
+    settings: BTreeMap<String, String>,
+    pub topics: BTreeMap<String, TopicConfig>,
+    pub static_topics: BTreeSet<String>,
+    pub groups: Map<String, Value>,
+    /// The topics that each group may not read.
+    pub forbidden: Value,
+    /// By `topic@group` and queue. They are older than everything else that is read from this master.
+    offsets: BTreeMap<String, BTreeMap<i32, i64>>,
+}
+
+#[derive(Clone, Debug, Deserialize, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct TopicConfig {
+    pub read_queue_nums: u32,
+    pub write_queue_nums: u32,
+    pub perm: u32,
+    pub topic_filter_type: String,
+    pub topic_sys_flag: u32,
+    pub order: bool,
+    #[serde(default)]
+    pub attributes: BTreeMap<String, String>,
+}
+
+impl TopicConfig {
+    pub(super) fn queues(&self) -> Range<u32> {
+        0..self.read_queue_nums.max(self.write_queue_nums)
+    }
+
+    pub(super) fn message_type(&self) -> Option<&str> {
+        let named = self.attributes.get("message.type").map(String::as_str);
+        self.order.then_some("FIFO").or(named.filter(|name| *name != "UNSPECIFIED"))
+    }
+}
+
+/// The connections to RocketMQ. RaftMQ's brokers register without TLS or credentials, so its name servers must need neither.
+pub(super) struct Pools {
+    pub name_servers: Pool,
+    pub brokers: Pool,
+}
+
+impl RocketMq {
+    /// Reads every broker that the name servers list or `source` remembers, except RaftMQ's.
+    pub(super) async fn read(pools: &Pools, source: &Source) -> CliResult<Self> {
+        let mut found = Self {
+            name_servers: Vec::new(),
+            masters: Vec::new(),
+            without_master: Vec::new(),
+            failures: Vec::new(),
+        };
+        let listings = source.name_servers.iter().map(async |address| {
+            let server = pools.name_servers.server("name server", address);
+            server.query(Frame::request(request::GET_BROKER_CLUSTER_INFO)).await.map(|info| (server, info))
+        });
+        for listing in join_all(listings).await {
+            match listing {
+                Ok(listing) => found.name_servers.push(listing),
+                Err(error) => found.failures.push((None, error)),
+            }
+        }
+        let mut brokers: BTreeMap<_, BTreeSet<_>> =
+            source.masters.iter().map(|name| (name, BTreeSet::new())).collect();
+        for (name, data) in found.name_servers.iter().flat_map(|(_, info)| &info.brokers) {
+            if data.cluster != source.raftmq_cluster || source.masters.contains(name) {
+                let master = data.addresses.get(&MASTER_ID).map(|address| (&data.cluster, address));
+                brokers.entry(name).or_default().extend(master);
+            }
+        }
+        let masters = brokers.iter().map(async |(name, listed)| match Vec::from_iter(listed)[..] {
+            [] => Ok(None),
+            [(cluster, address)] => {
+                Master::read(name, cluster, pools.brokers.server(name, address)).await.map(Some)
+            }
+            _ => Err(CliError::unavailable(format!("the name servers list different masters of {name}"))),
+        });
+        for (&name, master) in brokers.keys().zip(join_all(masters).await) {
+            match master {
+                Ok(Some(master)) => found.masters.push(master),
+                Ok(None) => found.without_master.push(name.clone()),
+                Err(error) if error.may_pass() => found.failures.push((Some(name.clone()), error)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the topics that move. RocketMQ does not let the permission of the trace topic change.
+    pub(super) fn topics(&self) -> BTreeSet<&str> {
+        let own = |master: &Master| {
+            [master.name.clone(), master.cluster.clone(), format!("{}_REPLY_TOPIC", master.cluster)]
+        };
+        let own: BTreeSet<_> = self.masters.iter().flat_map(own).collect();
+        let is_derived = |name: &str| name.starts_with(RETRY_PREFIX) || name.starts_with(DEAD_LETTER_PREFIX);
+        let names = self.masters.iter().flat_map(|master| master.topics.keys()).map(String::as_str);
+        names
+            .filter(|&name| {
+                !(own.contains(name) || is_derived(name) || is_system_topic(name) || name == TRACE_TOPIC)
+            })
+            .collect()
+    }
+
+    /// Returns the applications' consumer groups.
+    pub(super) fn groups(&self) -> BTreeSet<&str> {
+        let names = self.masters.iter().flat_map(|master| master.groups.keys()).map(String::as_str);
+        names.filter(|name| !is_system_group(name)).collect()
+    }
+
+    pub(super) fn copies<'a>(
+        &'a self,
+        topic: &'a str,
+    ) -> impl Iterator<Item = (&'a Master, &'a TopicConfig)> {
+        self.masters.iter().filter_map(move |master| Some((master, master.topics.get(topic)?)))
+    }
+
+    /// Returns a topic's type, unless it has none or its copies disagree.
+    pub(super) fn message_type<'a>(&'a self, topic: &'a str) -> Option<&'a str> {
+        let mut types: BTreeSet<_> = self.copies(topic).map(|(_, copy)| copy.message_type()).collect();
+        types.pop_first()?.filter(|_| types.is_empty())
+    }
+
+    /// Returns the consumer groups that have an offset in a topic on any master. The offsets of a deleted group stay.
+    pub(super) fn subscribers(&self, topic: &str) -> BTreeSet<&str> {
+        let prefix = &format!("{topic}@");
+        let groups = self.masters.iter().flat_map(|master| {
+            master.offsets.range(prefix.clone()..).map_while(|(key, _)| key.strip_prefix(prefix))
+        });
+        groups.filter(|group| self.has_group(group)).collect()
+    }
+
+    pub(super) fn has_group(&self, group: &str) -> bool {
+        !is_system_group(group) && self.masters.iter().any(|master| master.groups.contains_key(group))
+    }
+}
+
+impl Master {
+    async fn read(name: &str, cluster: &str, server: Server) -> CliResult<Self> {
+        let table = async |code| {
+            expand_references(&server.query(Frame::request(code)).await?)
+                .map_err(|error| server.unavailable(error))
+        };
+        let mut offsets = table(request::GET_ALL_CONSUMER_OFFSET).await?;
+        let mut topics = table(request::GET_ALL_TOPIC_CONFIG).await?;
+        let mut groups = table(request::GET_ALL_SUBSCRIPTIONGROUP_CONFIG).await?;
+        let settings = server.call(Frame::request(request::GET_BROKER_CONFIG)).await?.body;
+        let setting =
+            |line: &str| line.split_once('=').map(|(key, value)| (key.to_owned(), value.trim().to_owned()));
+        let take = |table: &mut Value, key| table.get_mut(key).map(Value::take).unwrap_or_default();
+        let invalid = |error| CliError::failed(server.unavailable(format!("unexpected metadata: {error}")));
+        let mappings = take(&mut topics, "topicQueueMappingDetailMap");
+        Ok(Self {
+            name: name.to_owned(),
+            cluster: cluster.to_owned(),
+            settings: String::from_utf8_lossy(&settings).lines().filter_map(setting).collect(),
+            topics: serde_json::from_value(take(&mut topics, "topicConfigTable")).map_err(invalid)?,
+            static_topics: mappings.as_object().into_iter().flat_map(Map::keys).cloned().collect(),
+            groups: serde_json::from_value(take(&mut groups, "subscriptionGroupTable")).map_err(invalid)?,
+            forbidden: take(&mut groups, "forbiddenTable"),
+            offsets: serde_json::from_value(take(&mut offsets, "offsetTable")).map_err(invalid)?,
+            server,
+        })
+    }
+
+    pub(super) fn setting(&self, key: &str) -> Option<&str> {
+        self.settings.get(key).map(String::as_str)
+    }
+
+    pub(super) fn is_enabled(&self, key: &str) -> bool {
+        self.setting(key).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    pub(super) fn committed(&self, group: &str, topic: &str, queue: u32) -> Option<u64> {
+        (*self.offsets.get(&format!("{topic}@{group}"))?.get(&queue.cast_signed())?).try_into().ok()
+    }
+
+    /// Returns the offsets that a queue stores from `from` on. The end is the queue's, even if the range is empty.
+    pub(super) async fn stored(&self, topic: &str, queue: u32, from: u64) -> CliResult<Range<u64>> {
+        let offset = async |code| {
+            let frame =
+                self.server.call(Frame::request(code).with("topic", topic).with("queueId", queue)).await?;
+            let offset: i64 = frame.number("offset").map_err(|error| self.server.unavailable(error))?;
+            CliResult::Ok(offset.max(0).cast_unsigned())
+        };
+        let end = offset(request::GET_MAX_OFFSET).await?;
+        let start = if from < end { offset(request::GET_MIN_OFFSET).await?.clamp(from, end) } else { end };
+        Ok(start..end)
+    }
+
+    /// Converts a batch of the messages from a stored offset on. Returns them and the next offset.
+    pub(super) async fn pull<T>(
+        &self,
+        (topic, queue): (&str, u32),
+        offset: u64,
+        convert: impl Fn(&Record<'_>) -> T,
+    ) -> CliResult<(Vec<T>, u64)> {
+        let request = Frame::request(request::PULL_MESSAGE)
+            .with("consumerGroup", READER_GROUP)
+            .with("topic", topic)
+            .with("queueId", queue)
+            .with("queueOffset", offset)
+            .with("maxMsgNums", PULL_BATCH)
+            .with("sysFlag", PULL_WITH_SUBSCRIPTION)
+            .with("commitOffset", 0)
+            .with("suspendTimeoutMillis", 0)
+            .with("subscription", "*")
+            .with("subVersion", 0)
+            .with("expressionType", "TAG");
+        let frame = self.server.exchange(request, &[response::PULL_RETRY_IMMEDIATELY]).await?;
+        let failed = |reason: String| {
+            self.server.unavailable(format!("failed to read {topic} at offset {offset}: {reason}"))
+        };
+        let (mut messages, mut rest) = (Vec::new(), &frame.body[..]);
+        while !rest.is_empty() {
+            let (bytes, after) = rest.split_at(total_size(rest).map_err(|error| failed(error.to_string()))?);
+            messages.push(convert(&Record::parse(bytes).map_err(|error| failed(error.to_string()))?));
+            rest = after;
+        }
+        match frame.number("nextBeginOffset") {
+            Ok(next) if next > offset => Ok((messages, next)),
+            _ => Err(failed(frame.remark)),
+        }
+    }
+
+    /// Changes a topic's permission. The request must repeat all other settings except the attributes.
+    pub(super) async fn permit(&self, topic: &str, config: &TopicConfig, permission: u32) -> CliResult {
+        let request = Frame::request(request::UPDATE_AND_CREATE_TOPIC)
+            .with("topic", topic)
+            .with("defaultTopic", mq_remoting::routes::AUTO_CREATE_TOPIC)
+            .with("readQueueNums", config.read_queue_nums)
+            .with("writeQueueNums", config.write_queue_nums)
+            .with("perm", permission)
+            .with("topicFilterType", &config.topic_filter_type)
+            .with("topicSysFlag", config.topic_sys_flag)
+            .with("order", config.order);
+        self.server.call(request).await.map(drop)
+    }
+}

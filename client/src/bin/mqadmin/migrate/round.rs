@@ -1,0 +1,236 @@
+//! One round of a command, and the loop that repeats it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
+use mq_runtime::clock::SystemClock;
+
+use super::context::{Context, View};
+use super::report::Report;
+use super::stages::{self, Observation, Times};
+use super::store::Store;
+use super::{backlog, catalog, consumers, dead_letters, routes};
+use crate::error::{CliError, CliResult};
+use crate::progress::Progress;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const URGENT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a waiting command prints and stores what remains.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a command may exceed its time, beyond a pause, to complete a change of permissions.
+const OVERTIME: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Done,
+    Waiting,
+    /// Permissions are changing, so the next round should follow at once.
+    Changing,
+    /// Only another command can help.
+    Stuck,
+}
+
+/// Repeats `round` until it is done or `within` has passed, and prints its last report. A dry run has one round.
+pub(super) async fn repeat(
+    cx: &Context<'_>,
+    (label, within): (&str, Duration),
+    mut round: impl AsyncFnMut(&mut View) -> CliResult<(Verdict, Report)>,
+) -> CliResult {
+    let (start, progress) = (Instant::now(), Progress::start(label));
+    let (mut printed, mut report) = (start, Report::new(&Store::started(&cx.admin).await?));
+    loop {
+        let mut verdict = Verdict::Waiting;
+        match async { round(&mut cx.view().await?).await }.await {
+            Ok(outcome) => (verdict, report) = outcome,
+            Err(error) if error.may_pass() => {
+                report.set_unknown(vec![Remainder::new(Kind::Unknown, error.to_string())])
+            }
+            Err(error) => return Err(error),
+        }
+        if report.is_unknown() {
+            cx.scans.clear();
+        }
+        let is_closed = report.states().any(|state| state.stage == Stage::Closing) && !report.is_unknown();
+        let overtime = match is_closed || verdict == Verdict::Changing {
+            true => OVERTIME + Duration::from_millis(2 * report.source.route_refresh_ms),
+            false => Duration::ZERO,
+        };
+        if matches!(verdict, Verdict::Done | Verdict::Stuck)
+            || cx.dry_run
+            || start.elapsed() >= within + overtime
+        {
+            report.publish(cx).await?;
+            return if verdict == Verdict::Done { Ok(()) } else { Err(report.failure()) };
+        }
+        progress.set_detail(report.summary());
+        if verdict == Verdict::Waiting && printed.elapsed() >= REPORT_INTERVAL {
+            // A closed pipe must not interrupt the move.
+            let _ = report.publish(cx).await;
+            printed = Instant::now();
+        }
+        tokio::time::sleep(if verdict == Verdict::Changing { URGENT_INTERVAL } else { INTERVAL }).await;
+    }
+}
+
+pub(super) fn times(view: &View) -> Times {
+    Times { now: SystemClock::wall_now_ms(), route_refresh: view.store.source.route_refresh_ms }
+}
+
+/// Returns all topics of the migration, and those that RocketMQ has gained since. One that it has deleted before its move
+/// is left out.
+pub(super) fn all_topics(view: &View) -> BTreeMap<String, Move> {
+    let (old, is_complete) = (view.old.topics(), view.unknown().is_empty());
+    let mut topics: BTreeMap<_, _> = old.iter().map(|topic| ((*topic).to_owned(), Move::default())).collect();
+    let stored = view.store.topics.clone().into_iter();
+    topics.extend(stored.filter(|(topic, state)| {
+        !is_complete
+            || old.contains(topic.as_str())
+            || state.stage > Stage::Announced && !view.copies(topic).is_empty()
+    }));
+    topics
+}
+
+/// With `in_full`, also measures the backlogs on which no stage depends.
+async fn observe(
+    cx: &Context<'_>,
+    view: &View,
+    topics: &BTreeMap<String, Move>,
+    in_full: bool,
+) -> CliResult<Vec<Observation>> {
+    let those = |keep: &dyn Fn(&Move) -> bool| {
+        Vec::from_iter(
+            topics.iter().filter(|(_, state)| keep(state)).map(|(topic, state)| (topic.as_str(), state)),
+        )
+    };
+    let mut consumers = consumers::missing(cx, view, &those(&|state| state.stage <= Stage::Reading)).await?;
+    let with_pending = in_full || topics.values().any(|state| state.stage >= Stage::Switched);
+    let mut backlogs =
+        backlog::measure(cx, view, &those(&|state| in_full || stages::needs_backlog(state)), with_pending)
+            .await?;
+    let mut observations = Vec::new();
+    for (topic, state) in topics {
+        let groups = Vec::from_iter(view.copies(topic).into_iter().map(|(group, _)| group));
+        let routes = routes::compare(view, topic, state, &groups).await?;
+        observations.push(Observation {
+            routes,
+            consumers: consumers.remove(topic).unwrap_or_default(),
+            backlog: backlogs.remove(topic),
+        });
+    }
+    Ok(observations)
+}
+
+/// Reports what remains of some topics, and changes nothing.
+pub(super) async fn assess(
+    cx: &Context<'_>,
+    view: &View,
+    topics: &BTreeMap<String, Move>,
+) -> CliResult<Report> {
+    let (mut report, times) = (Report::new(&view.store), times(view));
+    for ((topic, state), seen) in topics.iter().zip(observe(cx, view, topics, true).await?) {
+        let (_, mut remaining) = stages::advance(state, &seen, times, state.stage);
+        if state.stage < Stage::Switched {
+            remaining.retain(|wait| wait.kind != Kind::Backlog);
+            remaining.extend(seen.backlog.unwrap_or_default().remaining);
+        }
+        remaining.extend(view.unknown());
+        report.topics.insert(topic.clone(), (state.clone(), remaining));
+    }
+    report.other = [view.unknown(), routes::unregistered(view)].concat();
+    Ok(report)
+}
+
+/// Takes each of `topics` at most one stage towards `goal`. Every server must have responded.
+pub(super) async fn advance(
+    cx: &Context<'_>,
+    view: &mut View,
+    mut topics: BTreeMap<String, Move>,
+    goal: Stage,
+) -> CliResult<(Verdict, Report)> {
+    let mut report = Report::unmeasured(&view.store, &topics);
+    if enforce(cx, view, &mut topics).await? {
+        return Ok((Verdict::Changing, report));
+    }
+    report.other = routes::unregistered(view);
+    // Sends fail meanwhile, so these do not wait for the measurement of the others.
+    let is_closed = |state: &Move| state.stage == Stage::Closing && !state.pause;
+    let (mut is_changing, mut is_done) = (topics.values().any(is_closed), report.other.is_empty());
+    topics.retain(|_, state| !is_changing || is_closed(state));
+    // A quiet period must have ended before the measurement began, but a new one starts after it.
+    let (times, observations) = (times(view), observe(cx, view, &topics, false).await?);
+    let (mut decided, measured_at) = (Vec::new(), SystemClock::wall_now_ms());
+    for ((topic, state), seen) in topics.iter().zip(observations) {
+        if seen.routes.is_outdated {
+            routes::enforce_on_rocketmq(&view.old, topic, state, true).await?;
+        }
+        let (mut next, waits) = stages::advance(state, &seen, times, goal);
+        let starts = next.confirmed_at.iter_mut().chain(next.mark.iter_mut().map(|mark| &mut mark.at));
+        starts.filter(|start| **start == times.now).for_each(|start| *start = measured_at);
+        is_done &= next.stage >= goal && seen.routes.remaining.is_empty();
+        decided.push((topic, state, next, waits));
+    }
+    let opening = decided.iter().filter(|(_, state, next, _)| {
+        state.direction == Direction::Forward && state.stage <= Stage::Reading && next.stage > state.stage
+    });
+    let opening = Vec::from_iter(opening.map(|(topic, ..)| topic.as_str()));
+    if !opening.is_empty() {
+        catalog::subscribe(cx, view, &opening).await?;
+    }
+    for (topic, state, next, waits) in decided {
+        view.store.put_topic(&cx.admin, topic, next.clone()).await?;
+        if (next.stage, next.held) != (state.stage, state.held) {
+            cx.step(topic, &next);
+            is_changing = true;
+        }
+        report.topics.insert(topic.clone(), (next, waits));
+    }
+    let verdict = if is_done { Verdict::Done } else { Verdict::Waiting };
+    Ok((if is_changing { Verdict::Changing } else { verdict }, report))
+}
+
+/// Makes the permissions match the stages. Returns whether any had to change.
+async fn enforce(cx: &Context<'_>, view: &mut View, topics: &mut BTreeMap<String, Move>) -> CliResult<bool> {
+    let mut has_changed = false;
+    for (topic, state) in topics.iter_mut().filter(|(_, state)| state.stage > Stage::Announced) {
+        for (master, copy) in view.old.copies(topic) {
+            let original = *state.permissions.entry(master.name.clone()).or_insert(copy.perm);
+            // Producers may have seen a master that somebody has opened or added.
+            if copy.perm & !state.rocketmq_permission(&master.name, original) != 0 {
+                state.confirmed_at = None;
+            }
+        }
+        view.store.put_topic(&cx.admin, topic, state.clone()).await?;
+        has_changed |= routes::enforce(view, topic, state).await?;
+    }
+    Ok(has_changed)
+}
+
+pub(super) async fn status(cx: &Context<'_>) -> CliResult {
+    let (store, progress) = (Store::started(&cx.admin).await?, Progress::start("measuring"));
+    let measure = async {
+        let mut view = cx.view().await?;
+        if store.source.finished {
+            // RocketMQ is meant to stop now.
+            (view.old.without_master, view.old.failures) = Default::default();
+        }
+        let mut report = assess(cx, &view, &all_topics(&view)).await?;
+        if store.source.finished && view.old.masters.len() < store.source.masters.len() {
+            report
+                .topics
+                .values_mut()
+                .for_each(|(_, remaining)| remaining.retain(|wait| wait.kind != Kind::LateSends));
+        }
+        report.other.extend(dead_letters::remaining(cx, &view).await?);
+        CliResult::Ok(report)
+    };
+    let report = match measure.await {
+        Err(error) if error.may_pass() => {
+            Report::unknown(&store, &store.topics, vec![Remainder::new(Kind::Unknown, error.to_string())])
+        }
+        result => result?,
+    };
+    drop(progress);
+    report.publish(cx).await?;
+    if report.is_unknown() { Err(CliError::unavailable("the status is incomplete")) } else { Ok(()) }
+}

@@ -1,0 +1,169 @@
+//! Gives a topic the permissions of its stage, and reads them back from every name server.
+
+use futures::future::join_all;
+use mq_protocol::plan::{Plan, READ, Step, WRITE};
+use mq_remoting::listings::{MASTER_ID, QueueData, Route};
+use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
+use mq_remoting::{Frame, request, response};
+
+use super::context::{View, name};
+use super::rocketmq::{Master, RocketMq, TopicConfig};
+use crate::error::CliResult;
+use crate::output::permission_name;
+
+/// How the routes differ from those of a stage.
+#[derive(Default)]
+pub(super) struct Differences {
+    pub remaining: Vec<Remainder>,
+    /// Whether producers can be sent to a side that should be closed.
+    pub misdirects_sends: bool,
+    /// Whether a name server has an outdated permission of a master.
+    pub is_outdated: bool,
+}
+
+/// Returns each copy on RocketMQ with the permission that it must have.
+fn wanted<'a>(old: &'a RocketMq, topic: &'a str, state: &Move) -> Vec<(&'a Master, &'a TopicConfig, u32)> {
+    let want = |(master, copy): (&'a Master, &'a TopicConfig)| {
+        let original = state.permissions.get(&master.name).copied().unwrap_or(copy.perm);
+        (master, copy, state.rocketmq_permission(&master.name, original))
+    };
+    old.copies(topic).map(want).collect()
+}
+
+/// Changes the permissions of several masters in one step of each name server. Returns `false` if one is too old for that.
+async fn publish(old: &RocketMq, topic: &str, route: &Route) -> CliResult<bool> {
+    let request = Frame::request(request::REGISTER_TOPIC_IN_NAMESRV).with("topic", topic).with_json(route);
+    let expected = [response::REQUEST_CODE_NOT_SUPPORTED];
+    let responses =
+        join_all(old.name_servers.iter().map(|(server, _)| server.exchange(request.clone(), &expected)))
+            .await;
+    responses.into_iter().try_fold(true, |all, frame| Ok(frame?.code == response::SUCCESS && all))
+}
+
+/// Returns whether the name servers can open or close several masters at once. An empty route changes nothing.
+pub(super) async fn can_change_atomically(old: &RocketMq, topic: &str) -> CliResult<bool> {
+    publish(old, topic, &Route::default()).await
+}
+
+/// Changes the permissions on RocketMQ that differ from the stage. With `renew`, all masters register theirs again.
+pub(super) async fn enforce_on_rocketmq(
+    old: &RocketMq,
+    topic: &str,
+    state: &Move,
+    renew: bool,
+) -> CliResult<bool> {
+    let wanted = wanted(old, topic, state);
+    let changes = wanted.iter().any(|(_, copy, permission)| copy.perm != *permission);
+    // A producer that saw only some of the masters would send its keys to other queues.
+    if changes && state.ordered || renew {
+        let queues = wanted.iter().map(|&(master, copy, perm)| QueueData {
+            broker_name: master.name.clone(),
+            read_queue_nums: copy.read_queue_nums,
+            write_queue_nums: copy.write_queue_nums,
+            perm,
+            topic_sys_flag: copy.topic_sys_flag,
+        });
+        publish(old, topic, &Route { queues: queues.collect() }).await?;
+    }
+    let outdated = wanted.iter().filter(|(_, copy, permission)| copy.perm != *permission || renew);
+    let results =
+        join_all(outdated.map(|(master, copy, permission)| master.permit(topic, copy, *permission))).await;
+    results.into_iter().collect::<CliResult>().map(|()| changes)
+}
+
+/// Returns the steps that hold or release the copy of an ordered topic on RaftMQ.
+fn holds(view: &View, topic: &str, state: &Move) -> Vec<Step> {
+    let is_readable = !(state.held && state.direction == Direction::Forward);
+    let copies = view
+        .copies(topic)
+        .into_iter()
+        .filter(|(_, copy)| state.ordered && (copy.permission & READ != 0) != is_readable);
+    copies.map(|(group, copy)| Step::permit(group, &name(topic), copy.permission ^ READ)).collect()
+}
+
+/// Returns whether anything had to change.
+pub(super) async fn enforce(view: &View, topic: &str, state: &Move) -> CliResult<bool> {
+    let plan = Plan { name: name(topic), steps: holds(view, topic, state), ..Plan::default() };
+    if !plan.steps.is_empty() {
+        view.new
+            .execute(vec![plan.clone()], |_| true, &|_, _| Ok(plan.clone()), &|| {})
+            .await
+            .check("topic")?;
+    }
+    Ok(enforce_on_rocketmq(&view.old, topic, state, false).await? || !plan.steps.is_empty())
+}
+
+/// Compares both clusters and every name server with the stage. `groups` are the broker groups that publish the topic.
+pub(super) async fn compare(
+    view: &View,
+    topic: &str,
+    state: &Move,
+    groups: &[&str],
+) -> CliResult<Differences> {
+    let (mut found, masters) = (Differences::default(), wanted(&view.old, topic, state));
+    if state.stage == Stage::Announced {
+        return Ok(found);
+    }
+    for (master, copy, permission) in &masters {
+        found.check(&master.name, "the broker", Some(copy.perm), *permission);
+    }
+    for step in holds(view, topic, state) {
+        found.remaining.push(
+            Remainder::new(Kind::Route, "the read permission has not changed yet").on(&step.broker_group),
+        );
+    }
+    let own = state.raftmq_permission();
+    let takes_sends = masters.iter().any(|(master, copy, _)| {
+        copy.write_queue_nums > 0 && state.permissions.get(&master.name).unwrap_or(&copy.perm) & WRITE != 0
+    });
+    for (server, _) in &view.old.name_servers {
+        let request = Frame::request(request::GET_ROUTEINFO_BY_TOPIC).with("topic", topic);
+        let route: Route = server.find(request, response::TOPIC_NOT_EXIST).await?.unwrap_or_default();
+        let listed =
+            |broker: &str| route.queues.iter().find(|data| data.broker_name == broker).map(|data| data.perm);
+        for (master, _, permission) in &masters {
+            // A master masks its topics with its own permission.
+            let mask =
+                master.setting("brokerPermission").and_then(|mask| mask.parse().ok()).unwrap_or(READ | WRITE);
+            let differs = found.check(&master.name, &server.label, listed(&master.name), permission & mask);
+            found.is_outdated |= differs && listed(&master.name).is_some();
+        }
+        // Some broker groups may be read-only, as during a drain.
+        let is_served = !takes_sends || groups.iter().any(|group| listed(group) == Some(own));
+        for group in groups.iter().filter(|group| !(is_served && listed(group) == Some(own & !WRITE))) {
+            found.check(group, &server.label, listed(group), own);
+        }
+    }
+    if groups.is_empty() && !masters.is_empty() {
+        found.remaining.push(Remainder::new(Kind::Route, "the topic does not exist on RaftMQ"));
+    }
+    Ok(found)
+}
+
+impl Differences {
+    /// Returns whether the permissions differ.
+    fn check(&mut self, broker: &str, place: &str, actual: Option<u32>, wanted: u32) -> bool {
+        let differs = actual.is_none_or(|actual| (actual ^ wanted) & (READ | WRITE) != 0);
+        if differs {
+            self.misdirects_sends |= actual.unwrap_or(0) & !wanted & WRITE != 0;
+            let actual = actual.map_or_else(|| "no queues".to_owned(), permission_name);
+            let text = format!("{place} has {actual} instead of {}", permission_name(wanted));
+            self.remaining.push(Remainder::new(Kind::Route, text).on(broker));
+        }
+        differs
+    }
+}
+
+/// Returns a remainder for each broker group that a name server does not list.
+pub(super) fn unregistered(view: &View) -> Vec<Remainder> {
+    let mut found = Vec::new();
+    for (server, info) in &view.old.name_servers {
+        let is_missing = |group: &&String| {
+            info.brokers.get(*group).is_none_or(|data| !data.addresses.contains_key(&MASTER_ID))
+        };
+        let text = format!("not registered in {}; the brokers log the reason", server.label);
+        let missing = view.new.inventory.groups.keys().filter(is_missing);
+        found.extend(missing.map(|group| Remainder::new(Kind::Route, &text).on(group)));
+    }
+    found
+}

@@ -1,0 +1,83 @@
+//! Reads and writes the state of the migration in RaftMQ's name servers.
+
+use std::collections::BTreeMap;
+
+use mq_client::admin::{Admin, AdminError, KvChange};
+use mq_remoting::migration::{Migration, Move, SOURCE_KEY, STATE, Source, topic_key};
+use serde::Serialize;
+
+use crate::error::{CliError, CliResult};
+
+/// The state at one revision. A write fails if another command has changed its key since.
+#[derive(Default)]
+pub(super) struct Store {
+    pub is_started: bool,
+    pub source: Source,
+    pub topics: BTreeMap<String, Move>,
+    revisions: BTreeMap<String, u64>,
+}
+
+impl Store {
+    pub(super) async fn read(admin: &Admin) -> CliResult<Self> {
+        let entries = admin.list_kv(STATE).await?.entries;
+        let migration = Migration::decode(&entries).map_err(CliError::failed)?;
+        let (is_started, Migration { source, topics }) = (migration.is_some(), migration.unwrap_or_default());
+        Ok(Self {
+            is_started,
+            source,
+            topics,
+            revisions: entries.into_iter().map(|entry| (entry.key, entry.revision)).collect(),
+        })
+    }
+
+    pub(super) async fn started(admin: &Admin) -> CliResult<Self> {
+        let missing = || CliError::not_found("no migration has started; run `mqadmin migrate start`");
+        Some(Self::read(admin).await?).filter(|store| store.is_started).ok_or_else(missing)
+    }
+
+    pub(super) async fn put_source(&mut self, admin: &Admin, source: Source) -> CliResult {
+        if source != self.source {
+            self.put(admin, SOURCE_KEY.to_owned(), &source).await?;
+            self.source = source;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn put_topic(&mut self, admin: &Admin, topic: &str, state: Move) -> CliResult {
+        if self.topics.get(topic) != Some(&state) {
+            self.put(admin, topic_key(topic), &state).await?;
+            self.topics.insert(topic.to_owned(), state);
+        }
+        Ok(())
+    }
+
+    async fn put(&mut self, admin: &Admin, key: String, value: &impl Serialize) -> CliResult {
+        let (value, expected) =
+            (serde_json::to_vec(value).map_err(CliError::failed)?, self.revisions.get(&key));
+        let change = admin.put_kv(STATE, &key, value, Some(expected.copied().unwrap_or(0))).await;
+        self.revisions.insert(key.clone(), revision(&key, change)?);
+        Ok(())
+    }
+
+    /// Deletes the state. The source goes last, so that no topic outlives it.
+    pub(super) async fn delete(&self, admin: &Admin) -> CliResult {
+        let (source, topics): (Vec<_>, Vec<_>) =
+            self.revisions.iter().partition(|(key, _)| *key == SOURCE_KEY);
+        for (key, expected) in topics.into_iter().chain(source) {
+            revision(key, admin.delete_kv(STATE, key, Some(*expected)).await)?;
+        }
+        Ok(())
+    }
+}
+
+fn revision(key: &str, change: Result<KvChange, AdminError>) -> CliResult<u64> {
+    match change.map_err(repeatable)? {
+        KvChange::Done { revision, .. } => Ok(revision),
+        KvChange::Conflict { .. } => Err(CliError::unavailable(format!("another command has changed {key}"))),
+    }
+}
+
+/// Lets the next round find out whether a write with an unknown outcome took effect.
+pub(super) fn repeatable(error: AdminError) -> CliError {
+    if matches!(error, AdminError::Failed(_)) { CliError::unavailable(error) } else { error.into() }
+}

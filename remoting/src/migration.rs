@@ -1,0 +1,229 @@
+//! The state of a live migration from RocketMQ, as JSON in the name servers' key-value store.
+//!
+//! `mqadmin migrate` writes it. Brokers derive from it what they publish in RocketMQ's name servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use mq_protocol::cluster::KvEntry;
+use mq_protocol::plan::{READ, WRITE};
+use serde::{Deserialize, Serialize};
+
+/// Key-value namespace: [`SOURCE_KEY`] maps to the [`Source`], and a [`topic_key`] to a [`Move`].
+pub const STATE: &str = "MIGRATION";
+/// Key-value namespace: a [`topic_key`] maps to a [`Measurement`], and [`SOURCE_KEY`] to that of no single topic.
+pub const MEASUREMENTS: &str = "MIGRATION_STATUS";
+pub const SOURCE_KEY: &str = "source";
+const TOPIC_PREFIX: &str = "topic/";
+
+#[must_use]
+pub fn topic_key(topic: &str) -> String {
+    format!("{TOPIC_PREFIX}{topic}")
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Migration {
+    pub source: Source,
+    pub topics: BTreeMap<String, Move>,
+}
+
+impl Migration {
+    /// Decodes the entries of [`STATE`]. Returns `None` if no migration has started.
+    pub fn decode(entries: &[KvEntry]) -> Result<Option<Self>, String> {
+        let (mut source, mut topics) = (None, BTreeMap::new());
+        for KvEntry { key, value, .. } in entries {
+            let invalid = |error| format!("key {key:?} in namespace {STATE} is invalid: {error}");
+            if key == SOURCE_KEY {
+                source = Some(serde_json::from_slice(value).map_err(invalid)?);
+            } else if let Some(topic) = key.strip_prefix(TOPIC_PREFIX) {
+                topics.insert(topic.to_owned(), serde_json::from_slice(value).map_err(invalid)?);
+            }
+        }
+        Ok(source.map(|source| Self { source, topics }))
+    }
+}
+
+/// The RocketMQ cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Source {
+    pub name_servers: Vec<String>,
+    /// The cluster name under which RaftMQ registers there.
+    pub raftmq_cluster: String,
+    /// Every broker name that was ever seen, because the name servers forget a broker that is down.
+    pub masters: BTreeSet<String>,
+    /// How often the applications refresh their routes.
+    pub route_refresh_ms: u64,
+    /// The move of all `%RETRY%` topics, which `finish` begins.
+    pub retry_topics: Option<Move>,
+    pub finished: bool,
+}
+
+/// The stages of a move, from the side that a topic leaves (the origin) to the other (the destination).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Stage {
+    /// Only the origin is in the route.
+    #[default]
+    Announced,
+    /// Consumers read both sides, from here on.
+    Reading,
+    /// Both sides of an unordered topic take sends.
+    Opening,
+    /// Neither side of an ordered topic takes sends.
+    Closing,
+    /// The destination takes the sends.
+    Switched,
+    /// The origin has nothing left to deliver.
+    Drained,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Direction {
+    /// To RaftMQ.
+    #[default]
+    Forward,
+    Back,
+}
+
+/// The progress of one topic. Times are in milliseconds since the epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Move {
+    pub stage: Stage,
+    pub direction: Direction,
+    pub ordered: bool,
+    /// Whether [`Stage::Closing`] lasts until every producer has seen it.
+    pub pause: bool,
+    /// Whether the destination rejects reads, because the origin may have earlier messages of an ordered topic.
+    pub held: bool,
+    /// The topic's permission on each of RocketMQ's masters before the migration.
+    pub permissions: BTreeMap<String, u32>,
+    /// The only master that takes sends, if several cannot be opened at once.
+    pub only_master: Option<String>,
+    /// The consumer groups whose backlog does not count.
+    pub abandoned: BTreeSet<String>,
+    /// Since when every name server has had the routes of this stage.
+    pub confirmed_at: Option<u64>,
+    pub mark: Option<Mark>,
+}
+
+/// The sum of the maximum offsets of the origin's queues at some time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Mark {
+    pub end: u64,
+    pub at: u64,
+}
+
+impl Move {
+    /// Returns the permissions of the origin and the destination in routes.
+    fn routes(&self) -> (u32, u32) {
+        match self.stage {
+            Stage::Announced => (READ | WRITE, 0),
+            Stage::Reading => (READ | WRITE, READ),
+            Stage::Opening => (READ | WRITE, READ | WRITE),
+            Stage::Closing => (READ, READ),
+            Stage::Switched | Stage::Drained => (READ, READ | WRITE),
+        }
+    }
+
+    /// Returns the permission that RaftMQ publishes for a copy that takes sends. A held copy is published as readable, so
+    /// that consumers keep its queues.
+    #[must_use]
+    pub fn raftmq_permission(&self) -> u32 {
+        let (origin, destination) = self.routes();
+        if self.direction == Direction::Forward { destination } else { origin }
+    }
+
+    /// Returns the permission that a master must have. It never exceeds the `original` one.
+    #[must_use]
+    pub fn rocketmq_permission(&self, master: &str, original: u32) -> u32 {
+        let (origin, destination) = self.routes();
+        let mut allowed = match self.direction {
+            Direction::Forward => origin,
+            Direction::Back if self.held => destination & !READ,
+            Direction::Back => destination,
+        };
+        if self.only_master.as_ref().is_some_and(|only| only != master) {
+            allowed &= !WRITE;
+        }
+        original & (allowed | !(READ | WRITE))
+    }
+}
+
+/// What `mqadmin` last found. Only it has the credentials to ask RocketMQ's brokers.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Measurement {
+    pub at: u64,
+    pub remaining: Vec<Remainder>,
+    /// The number of further remainders.
+    pub omitted: usize,
+}
+
+/// One reason why a move is not complete.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Remainder {
+    pub kind: Kind,
+    pub broker: Option<String>,
+    pub consumer_group: Option<String>,
+    /// May be too high, but never too low.
+    pub messages: Option<u64>,
+    pub detail: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    Backlog,
+    Retries,
+    Delayed,
+    Timers,
+    Transactions,
+    LateSends,
+    DeadLetters,
+    Consumers,
+    Route,
+    Unknown,
+}
+
+impl Remainder {
+    pub fn new(kind: Kind, detail: impl Into<String>) -> Self {
+        Self { kind, broker: None, consumer_group: None, messages: None, detail: detail.into() }
+    }
+
+    #[must_use]
+    pub fn on(self, broker: &str) -> Self {
+        Self { broker: Some(broker.to_owned()), ..self }
+    }
+
+    #[must_use]
+    pub fn of(self, consumer_group: &str) -> Self {
+        Self { consumer_group: Some(consumer_group.to_owned()), ..self }
+    }
+
+    #[must_use]
+    pub fn count(self, messages: u64) -> Self {
+        Self { messages: Some(messages), ..self }
+    }
+}
+
+impl fmt::Display for Remainder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind.serialize(&mut *f)?;
+        self.consumer_group.iter().try_for_each(|group| write!(f, " of {group}"))?;
+        self.broker.iter().try_for_each(|broker| write!(f, " on {broker}"))?;
+        f.write_str(":")?;
+        self.messages.iter().try_for_each(|count| write!(f, " {count}"))?;
+        write!(f, " {}", self.detail)
+    }
+}
+
+impl fmt::Display for Move {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.stage.serialize(&mut *f)?;
+        let is_back = self.direction == Direction::Back;
+        let notes =
+            [(is_back, "back to RocketMQ"), (self.ordered, "ordered"), (self.held, "new messages held")];
+        notes.iter().filter(|(applies, _)| *applies).try_for_each(|(_, note)| write!(f, ", {note}"))
+    }
+}
