@@ -3,11 +3,13 @@
 use std::error::Error;
 use std::path::Path;
 
-use mq_protocol::cluster::{NameForget, NameKv};
+use mq_protocol::cluster::{NameForget, NameKv, NameKvRecord};
 use mq_protocol::feature_level::FORGET_BROKER_GROUP;
 use mq_raft::backup::Restore;
+use mq_remoting::migration::{SOURCE_KEY, STATE, Source};
 use mq_remoting::routes::{GATEWAYS, MEMBER_PORTS, STABLE_ADDRESSES};
 use mq_store::{EncodedItem, State};
+use prost::Message as _;
 
 use crate::command::Command;
 use crate::config::Config;
@@ -39,14 +41,22 @@ fn detach(state: &dyn State, level: u32) -> Result<Vec<EncodedItem>, Box<dyn Err
             .push(Command::Forget(NameForget { broker_group: String::from_utf8_lossy(key).into_owned() }));
         true
     })?;
-    state.scan(KV, &[], None, &mut |key, _| {
-        if let Some((namespace @ (MEMBER_PORTS | GATEWAYS | STABLE_ADDRESSES), key)) =
-            String::from_utf8_lossy(key).split_once('\0')
-        {
-            let (namespace, key) = (namespace.to_owned(), key.to_owned());
-            commands.push(Command::Kv(NameKv { namespace, key, value: None, expected: None }));
-        }
+    state.scan(KV, &[], None, &mut |key, value| {
+        let name = String::from_utf8_lossy(key);
+        let (namespace, key, value) = match name.split_once('\0') {
+            Some((namespace @ (MEMBER_PORTS | GATEWAYS | STABLE_ADDRESSES), key)) => (namespace, key, None),
+            Some((STATE, SOURCE_KEY)) => (STATE, SOURCE_KEY, suspended(value).map(Into::into)),
+            _ => return true,
+        };
+        let (namespace, key) = (namespace.to_owned(), key.to_owned());
+        commands.push(Command::Kv(NameKv { namespace, key, value, expected: None }));
         true
     })?;
     Ok(commands.iter().map(Command::encode).collect())
+}
+
+/// Removes RocketMQ's name servers from a stored migration. The restored brokers would take over its routes there.
+fn suspended(stored: &[u8]) -> Option<Vec<u8>> {
+    let source: Source = serde_json::from_slice(&NameKvRecord::decode(stored).ok()?.value).ok()?;
+    serde_json::to_vec(&Source { name_servers: Vec::new(), ..source }).ok()
 }

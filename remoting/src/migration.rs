@@ -46,6 +46,7 @@ impl Migration {
 /// The RocketMQ cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Source {
+    /// Empty after a restore, which suspends the migration.
     pub name_servers: Vec<String>,
     /// The cluster name under which RaftMQ registers there.
     pub raftmq_cluster: String,
@@ -116,6 +117,12 @@ pub struct Mark {
 }
 
 impl Move {
+    /// Returns whether only RaftMQ takes the sends.
+    #[must_use]
+    pub fn has_moved(&self) -> bool {
+        self.direction == Direction::Forward && self.stage >= Stage::Switched
+    }
+
     /// Returns the permissions of the origin and the destination in routes.
     fn routes(&self) -> (u32, u32) {
         match self.stage {
@@ -135,9 +142,15 @@ impl Move {
         if self.direction == Direction::Forward { destination } else { origin }
     }
 
-    /// Returns the permission that a master must have. It never exceeds the `original` one.
+    /// Returns the permission that a master had before the migration, which is the `current` one unless it is recorded.
     #[must_use]
-    pub fn rocketmq_permission(&self, master: &str, original: u32) -> u32 {
+    pub fn original(&self, master: &str, current: u32) -> u32 {
+        self.permissions.get(master).copied().unwrap_or(current)
+    }
+
+    /// Returns the permission that a master must have. It never exceeds the original one.
+    #[must_use]
+    pub fn rocketmq_permission(&self, master: &str, current: u32) -> u32 {
         let (origin, destination) = self.routes();
         let mut allowed = match self.direction {
             Direction::Forward => origin,
@@ -147,7 +160,7 @@ impl Move {
         if self.only_master.as_ref().is_some_and(|only| only != master) {
             allowed &= !WRITE;
         }
-        original & (allowed | !(READ | WRITE))
+        self.original(master, current) & (allowed | !(READ | WRITE))
     }
 }
 

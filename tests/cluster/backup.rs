@@ -36,6 +36,7 @@ fn populate(cluster: &Cluster) {
         "group create --group strict --max-attempts 1",
         "kv put -s app -k color -v blue",
         "kv put -s CLASSIC_ADDRESS -k broker-z -v 127.0.0.1:1",
+        r#"kv put -s MIGRATION -k source -v {"name_servers":["127.0.0.1:2"],"raftmq_cluster":"c","masters":[],"route_refresh_ms":1,"finished":false}"#,
         &format!("createUser -u app -p {APP_SECRET}"),
         "createAcl -s User:app -r Topic:plain -a Pub -d Allow",
     ] {
@@ -125,6 +126,11 @@ fn start_restored(cluster: &Cluster, name_server: &str, broker: &str, groups: us
     });
     let keys = cluster.admin("kv list").run();
     assert!(!keys.contains("REMOTING_PORT") && !keys.contains("CLASSIC_ADDRESS"), "{keys}");
+    assert_eq!(
+        keys.contains("MIGRATION"),
+        keys.contains(r#""name_servers":[]"#),
+        "a migration is suspended: {keys}"
+    );
     cluster.start_node(broker, None);
     let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
     let own = port(&cluster.address(broker, "api"));

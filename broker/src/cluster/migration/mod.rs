@@ -112,15 +112,14 @@ impl MigrationView {
         }
     }
 
-    /// Returns a topic's route in RocketMQ's name servers, or `None` if RocketMQ has none of its messages.
+    /// Returns a topic's route in RocketMQ's name servers, or `None` if RaftMQ's own route applies.
     pub(crate) async fn shared_route(&self, topic: &str) -> Result<Option<Route>, String> {
-        let is_shared = |Settings { migration, .. }: &Settings| {
-            !migration.source.finished
-                && (migration.topics.contains_key(topic) || topic.starts_with(RETRY_PREFIX))
+        let is_shared = |Migration { source, topics }: &Migration| {
+            !source.name_servers.is_empty() && (topics.contains_key(topic) || topic.starts_with(RETRY_PREFIX))
         };
-        if !self.current().as_deref().is_some_and(is_shared) {
+        let Some(settings) = self.current().filter(|settings| is_shared(&settings.migration)) else {
             return Ok(None);
-        }
+        };
         let (peers, mut errors) = (self.peers.lock().clone(), Vec::new());
         for peer in peers {
             match query(&peer, Frame::request(request::GET_ROUTEINFO_BY_TOPIC).with("topic", topic)).await {
@@ -129,7 +128,7 @@ impl MigrationView {
             }
             self.peers.lock().sort_by_key(|other| Arc::ptr_eq(other, &peer));
         }
-        Err(errors.join("; "))
+        if settings.migration.source.finished { Ok(None) } else { Err(errors.join("; ")) }
     }
 }
 

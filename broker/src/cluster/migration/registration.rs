@@ -170,8 +170,8 @@ impl Member {
         let (stable, leads) = (settings.stable_addresses.get(&group.name), group.leads());
         let (address, master) = (stable.unwrap_or(&self.address).clone(), listed.get(&MASTER_ID));
         let mut topics = topics::predefined(&self.cluster, &group.name);
-        // Every member forwards, so any can stand in until a leader replaces it.
-        if leads || master.is_none() {
+        // Every member forwards, so any can stand in until a leader replaces it. One without a quorum may have missed a stage.
+        if leads || listed.is_empty() || master.is_none() && status.quorum != Quorum::Lost {
             topics.extend(topics::published(settings, group, &group.open().ok()?.view));
             return Some(Registration {
                 id: MASTER_ID,

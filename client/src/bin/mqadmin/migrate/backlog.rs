@@ -1,11 +1,15 @@
 //! Measures what the origin of a move has yet to deliver.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use futures::future::try_join_all;
 use mq_protocol::cluster::TopicBacklog;
+use mq_protocol::message::Record;
+use mq_protocol::message::properties::find;
 use mq_protocol::names::RETRY_PREFIX;
 use mq_remoting::migration::{Direction, Kind, Move, Remainder};
+use parking_lot::Mutex;
 
 use super::context::{Context, View};
 use super::rocketmq::{Master, RocketMq};
@@ -20,12 +24,32 @@ pub(super) struct Backlog {
     pub end: u64,
 }
 
-/// Returns the backlog of each topic. On RocketMQ, pending messages are counted only if `with_pending` is set.
+/// For each master, topic and queue, the latest offsets that hold only delayed and committed messages. Those may arrive for
+/// days after the producers have moved, and must not hold an ordered topic.
+#[derive(Default)]
+pub(super) struct Sends(Mutex<BTreeMap<(String, String, u32), Range<u64>>>);
+
+impl Sends {
+    /// Returns the maximum offset that a queue had when it was first seen, or last seen with a new direct send.
+    async fn end(&self, master: &Master, (topic, queue): (&str, u32), end: u64) -> CliResult<u64> {
+        let is_direct = |record: &Record<'_>| {
+            ["REAL_TOPIC", "TIMER_OUT_MS"].iter().all(|key| find(record.properties, key).is_none())
+        };
+        let key = (master.name.clone(), topic.to_owned(), queue);
+        let mut indirect = self.0.lock().remove(&key).unwrap_or(end..end);
+        while indirect.end < end {
+            let (direct, next) = master.pull((topic, queue), indirect.end, is_direct).await?;
+            indirect = if direct.contains(&true) { end..end } else { indirect.start..next };
+        }
+        Ok(self.0.lock().entry(key).or_insert(indirect).start)
+    }
+}
+
+/// Returns the backlog of each topic.
 pub(super) async fn measure(
     cx: &Context<'_>,
     view: &View,
     topics: &[(&str, &Move)],
-    with_pending: bool,
 ) -> CliResult<BTreeMap<String, Backlog>> {
     let leaving = |direction| {
         Vec::from_iter(
@@ -35,12 +59,17 @@ pub(super) async fn measure(
     let (forward, back) = (leaving(Direction::Forward), leaving(Direction::Back));
     let mut found: BTreeMap<_, _> =
         topics.iter().map(|(topic, _)| ((*topic).to_owned(), Backlog::default())).collect();
+    let all_have_moved = view
+        .store
+        .topics
+        .iter()
+        .all(|(topic, state)| state.has_moved() || view.old.copies(topic).next().is_none());
     let masters = view.old.masters.iter().filter(|_| !forward.is_empty()).map(async |master| {
-        let pending =
-            if with_pending { pending::count(&cx.scans, &view.old, master).await? } else { Vec::new() };
+        let pending = pending::count(&cx.scans, &view.old, master, all_have_moved).await?;
         let mut parts = Vec::new();
         for &topic in &forward {
-            let mut part = on_master(&view.old, master, topic).await?;
+            let is_held = view.store.topics.get(topic).is_some_and(|state| state.held);
+            let mut part = on_master(&view.old, master, topic, is_held.then_some(&cx.sends)).await?;
             let own = pending
                 .iter()
                 .filter(|(owner, remainder)| may_belong(view, topic, owner.as_deref(), remainder));
@@ -87,7 +116,13 @@ fn may_belong(view: &View, topic: &str, owner: Option<&str>, remainder: &Remaind
     }
 }
 
-async fn on_master(old: &RocketMq, master: &Master, topic: &str) -> CliResult<Backlog> {
+/// With `sends`, the end advances only for direct sends.
+async fn on_master(
+    old: &RocketMq,
+    master: &Master,
+    topic: &str,
+    sends: Option<&Sends>,
+) -> CliResult<Backlog> {
     let (mut lags, mut end) =
         (BTreeMap::from_iter(old.subscribers(topic).into_iter().map(|group| (group, 0))), 0);
     for queue in master.topics.get(topic).into_iter().flat_map(|config| config.queues()) {
@@ -96,7 +131,11 @@ async fn on_master(old: &RocketMq, master: &Master, topic: &str) -> CliResult<Ba
         let stored = master.stored(topic, queue, slowest).await?;
         lags.iter_mut()
             .for_each(|(group, lag)| *lag += stored.end.saturating_sub(committed(group).max(stored.start)));
-        end += stored.end;
+        end += if let Some(sends) = sends {
+            sends.end(master, (topic, queue), stored.end).await?
+        } else {
+            stored.end
+        };
     }
     let remainder =
         |(group, lag)| Remainder::new(Kind::Backlog, "not consumed").on(&master.name).of(group).count(lag);

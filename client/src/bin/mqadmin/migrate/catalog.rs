@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mq_client::admin::AdminError;
 use mq_protocol::MessageType;
 use mq_protocol::cluster::reset_offset_request::To;
-use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest, QueueOffsetsRequest, ResetOffsetRequest};
+use mq_protocol::cluster::{
+    DeleteTopicRequest, EndSubscriptionRequest, PutTopicRequest, QueueOffsetsRequest, ResetOffsetRequest,
+};
 use mq_protocol::names::TRACE_TOPIC;
 use mq_protocol::plan::{Inventory, READ, Scope, WRITE, display};
+use mq_protocol::topic_type::MIXED;
 use mq_remoting::migration::Move;
 use mq_remoting::{Frame, request, response};
 use serde_json::{Map, Value, json};
@@ -68,6 +72,7 @@ pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
     view.new = cx.cluster().await?;
     let mut source = view.store.source.clone();
     source.masters.extend(view.old.masters.iter().map(|master| master.name.clone()));
+    source.finished &= view.old.topics().iter().all(|topic| view.store.topics.contains_key(*topic));
     view.store.put_source(&cx.admin, source).await?;
     for topic in view.old.topics() {
         if !view.store.topics.contains_key(topic) && !view.copies(topic).is_empty() {
@@ -102,8 +107,12 @@ pub(super) async fn gather(cx: &Context<'_>, view: &View, topic: &str) -> CliRes
     let request = PutTopicRequest {
         name: topic.to_owned(),
         queues: total(&view.old, topic).map(|total| total.write_queue_nums.clamp(1, QUEUES_MAX)),
-        // gRPC producers depend on a type that the topic already has.
-        message_type: view.old.message_type(topic).is_none().then_some(MessageType::Fifo as u32),
+        // Either type keeps the topic in one broker group. gRPC producers need the one that it already accepts.
+        message_type: Some(if view.old.message_type(topic).is_none() {
+            MessageType::Fifo as u32
+        } else {
+            MIXED
+        }),
         allow_reorder: true,
         ..PutTopicRequest::default()
     };
@@ -164,6 +173,29 @@ pub(super) async fn subscribe(cx: &Context<'_>, view: &View, topics: &[&str]) ->
             {
                 let request = Frame::request(request::SET_MESSAGE_REQUEST_MODE).with_json(mode);
                 cx.broker_group(view, broker_group)?.call(request).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Ends the subscriptions that [`subscribe`] has begun for abandoned groups. They would keep a full disk from being cleaned.
+pub(super) async fn unsubscribe(cx: &Context<'_>, view: &View, topic: &str, groups: &[String]) -> CliResult {
+    for (broker_group, _) in view.copies(topic) {
+        for group in groups {
+            let (group, consumer_group, topic) = (broker_group.to_owned(), group.clone(), topic.to_owned());
+            match cx
+                .admin
+                .end_subscription(EndSubscriptionRequest {
+                    group,
+                    consumer_group,
+                    topic,
+                    ..Default::default()
+                })
+                .await
+            {
+                Ok(_) | Err(AdminError::NotFound(_)) => {}
+                Err(error) => return Err(repeatable(error)),
             }
         }
     }

@@ -164,9 +164,7 @@ pub(super) async fn run(options: &GlobalOptions, arguments: &Check, is_standalon
         (found, old)
     } else {
         let cx = &Context::new(options, &arguments.security, true)?;
-        let store = Store::read(&cx.admin).await?;
-        let old = RocketMq::read(&cx.rocketmq, &Source { name_servers, ..store.source.clone() }).await?;
-        let view = View { old, new: cx.cluster().await?, store };
+        let view = cx.view_of(&Source { name_servers, ..Store::read(&cx.admin).await?.source }).await?;
         (Findings::of_both(cx, &view).await?, view.old)
     };
     let (init, errors) =

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use super::context::{Context, View};
 use super::rocketmq::{Master, RocketMq};
 use crate::error::CliResult;
+use crate::output;
 
 /// The members of a consumer group on RocketMQ.
 #[derive(Deserialize)]
@@ -17,10 +18,17 @@ use crate::error::CliResult;
 pub(super) struct Members {
     #[serde(default)]
     pub connection_set: BTreeSet<Connection>,
-    pub consume_type: Option<String>,
+    consume_type: Option<String>,
     pub message_model: Option<String>,
     #[serde(default)]
     pub subscription_table: BTreeMap<String, Subscription>,
+}
+
+impl Members {
+    /// Returns whether they are pull consumers.
+    pub(super) fn pull(&self) -> bool {
+        self.consume_type.as_deref() == Some("CONSUME_ACTIVELY")
+    }
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -78,8 +86,11 @@ pub(super) async fn orderly(old: &RocketMq, topics: &[&str]) -> CliResult<BTreeM
             .with("consumerGroup", group)
             .with("clientId", &member.client_id)
             .with("jstackEnable", false);
-        // Not every client responds, and the body is not JSON: it has objects as keys.
-        let info = master.server.call(request).await.map(|frame| frame.body).unwrap_or_default();
+        let warn =
+            |error: &_| output::warning(format!("cannot tell whether {group} consumes in order: {error}"));
+        // The body is not JSON: it has objects as keys.
+        let info =
+            master.server.call(request).await.inspect_err(warn).map(|frame| frame.body).unwrap_or_default();
         if String::from_utf8_lossy(&info).contains(r#""PROP_CONSUMEORDERLY":"true""#) {
             found.extend(read.into_iter().map(|topic| ((*topic).to_owned(), group.to_owned())));
         }

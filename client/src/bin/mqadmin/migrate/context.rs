@@ -1,5 +1,6 @@
 //! The connections of a command, and the view of both clusters with which each of its rounds begins.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use mq_client::Credentials;
@@ -8,9 +9,11 @@ use mq_client::admin::cluster::Cluster;
 use mq_protocol::cluster::TopicInfo;
 use mq_protocol::plan::Name;
 use mq_remoting::listings::MASTER_ID;
-use mq_remoting::migration::{Kind, Remainder};
+use mq_remoting::migration::{Kind, Remainder, Source};
+use mq_remoting::routes::READ_ONLY_GROUPS;
 use serde_json::json;
 
+use super::backlog::Sends;
 use super::pending::Scans;
 use super::remote::{Pool, Server, SourceSecurity};
 use super::rocketmq::{Pools, RocketMq};
@@ -26,12 +29,15 @@ pub(super) struct Context<'a> {
     /// For the requests that RaftMQ serves only over remoting.
     pub raftmq: Pool,
     pub scans: Scans,
+    pub sends: Sends,
     pub dry_run: bool,
 }
 
 pub(super) struct View {
     pub old: RocketMq,
     pub new: Cluster,
+    /// The broker groups that `wipeWritePerm` has closed.
+    pub read_only_groups: BTreeSet<String>,
     /// Newer than the others, so that no round undoes the permissions of a stage that another command has begun.
     pub store: Store,
 }
@@ -63,6 +69,7 @@ impl<'a> Context<'a> {
             rocketmq: Pools::new(options, security)?,
             raftmq,
             scans: Scans::default(),
+            sends: Sends::default(),
             dry_run,
         })
     }
@@ -78,8 +85,20 @@ impl<'a> Context<'a> {
 
     pub(super) async fn view(&self) -> CliResult<View> {
         let source = Store::started(&self.admin).await?.source;
-        let (old, new) = tokio::try_join!(RocketMq::read(&self.rocketmq, &source), self.cluster())?;
-        Ok(View { old, new, store: Store::started(&self.admin).await? })
+        if source.name_servers.is_empty() {
+            return Err(CliError::rejected(
+                "a restore has suspended the migration; once the original cluster has stopped, repeat `mqadmin migrate start`",
+            ));
+        }
+        self.view_of(&source).await
+    }
+
+    /// Like [`Self::view`], for a migration that may not have started.
+    pub(super) async fn view_of(&self, source: &Source) -> CliResult<View> {
+        let (old, new) = tokio::try_join!(RocketMq::read(&self.rocketmq, source), self.cluster())?;
+        let read_only_groups =
+            self.admin.list_kv(READ_ONLY_GROUPS).await?.entries.into_iter().map(|entry| entry.key).collect();
+        Ok(View { old, new, read_only_groups, store: Store::read(&self.admin).await? })
     }
 
     /// Returns the remoting address of a broker group, as the applications get it.

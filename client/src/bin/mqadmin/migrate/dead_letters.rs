@@ -47,6 +47,7 @@ struct Queue<'a> {
 
 struct Letter {
     id: String,
+    offset: u64,
     original: String,
     /// The topic in which it failed.
     origin: String,
@@ -66,7 +67,12 @@ async fn queues<'a>(cx: &Context<'_>, view: &'a View) -> CliResult<Vec<Queue<'a>
             };
             for number in config.queues() {
                 let key = format!("{}/{topic}/{number}", master.name);
-                let offsets = master.stored(topic, number, copied.get(&key).copied().unwrap_or(0)).await?;
+                let from = copied.get(&key).copied().unwrap_or(0);
+                let mut offsets = master.stored(topic, number, from).await?;
+                if offsets.end < from {
+                    // The topic was deleted and created again.
+                    offsets = master.stored(topic, number, 0).await?;
+                }
                 found.extend((!offsets.is_empty()).then_some(Queue {
                     master,
                     topic,
@@ -154,7 +160,7 @@ impl Queue<'_> {
             .with("properties", String::from_utf8_lossy(&encoded.finish()))
             .with_body(record.body.to_vec());
         let origin = properties.get(property::RETRY_TOPIC).copied().unwrap_or("").to_owned();
-        Ok(Letter { id, original, origin, send })
+        Ok(Letter { id, offset: record.queue_offset, original, origin, send })
     }
 
     /// Stores a letter where its topic is, which a redrive needs, unless it is there already.
@@ -184,9 +190,11 @@ impl Queue<'_> {
             .all(|copy| copy.properties.get(ORIGINAL) != Some(&letter.original))
         {
             let sent = cx.broker_group(view, &group)?.call(letter.send).await;
-            sent.map_err(|error| {
-                error.with_note(&format!("dead letter {} of {} was not copied", letter.original, self.group))
-            })?;
+            let (key, next) = (&self.key, letter.offset + 1);
+            let remedy = format!(
+                "to leave this dead letter behind, run `mqadmin kv put -s {PROGRESS} -k '{key}' -v {next}`"
+            );
+            sent.map_err(|error| if error.may_pass() { error } else { error.with_note(&remedy) })?;
         }
         Ok(())
     }

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use mq_protocol::names::RETRY_PREFIX;
 use mq_protocol::plan::{READ, WRITE};
-use mq_remoting::migration::{Direction, Kind, Move, Remainder, Source, Stage};
+use mq_remoting::migration::{Kind, Move, Remainder, Source, Stage};
+use mq_runtime::clock::SystemClock;
 
 use super::backlog::Backlog;
 use super::context::{Context, View, name};
@@ -27,7 +28,7 @@ pub(super) async fn run(options: &GlobalOptions, change: &Change) -> CliResult {
     let round = async |view: &mut View| {
         let topics = round::all_topics(view);
         if !view.unknown().is_empty() {
-            return Ok(match view.store.source.finished {
+            return Ok(match view.store.source.finished && view.old.has_stopped() {
                 true => (Verdict::Done, Report::new(&view.store)),
                 false => (Verdict::Waiting, Report::unknown(&view.store, &topics, view.unknown())),
             });
@@ -53,9 +54,8 @@ async fn verify(
     view: &mut View,
     topics: BTreeMap<String, Move>,
 ) -> CliResult<(Verdict, Report)> {
-    let (moved, unmoved): (BTreeMap<_, _>, BTreeMap<_, _>) = topics
-        .into_iter()
-        .partition(|(_, state)| state.direction == Direction::Forward && state.stage >= Stage::Switched);
+    let (moved, unmoved): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        topics.into_iter().partition(|(_, state)| state.has_moved());
     // The wait must have ended before the measurement that counts.
     let was_sealed =
         view.store.source.retry_topics.as_ref().is_some_and(|state| state.stage == Stage::Drained);
@@ -130,7 +130,8 @@ async fn seal(cx: &Context<'_>, view: &mut View) -> CliResult<Vec<Remainder>> {
         let named = |wait: Remainder| Remainder { detail: format!("{topic}: {}", wait.detail), ..wait };
         seen.routes.remaining.extend(found.remaining.into_iter().map(named));
     }
-    let (next, mut waits) = stages::advance(&state, &seen, round::times(view), Stage::Drained);
+    let (next, mut waits) =
+        stages::advance(&state, &seen, round::times(view, SystemClock::wall_now_ms()), Stage::Drained);
     waits.retain(|wait| wait.kind != Kind::LateSends);
     if next.stage != state.stage {
         cx.step(RETRY_TOPICS, &next);

@@ -1,5 +1,6 @@
 //! `migrate start` and `migrate leave`: join RocketMQ's name servers, and withdraw from them.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -46,9 +47,12 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
     }
     let known = if store.is_started { source.route_refresh_ms } else { DEFAULT_ROUTE_REFRESH_MS };
     source.route_refresh_ms = route_refresh.map_or(known, |time| time.as_millis() as u64);
-    let mut view =
-        View { old: RocketMq::read(&cx.rocketmq, &source).await?, new: cx.cluster().await?, store };
-    check::require_ready(cx, &view).await?;
+    let mut view = cx.view_of(&source).await?;
+    // After `finish`, RocketMQ's brokers may have stopped.
+    let is_finished = source.finished;
+    if !is_finished {
+        check::require_ready(cx, &view).await?;
+    }
     source.raftmq_cluster = cx.cluster_name().await?;
     source.masters.extend(view.old.masters.iter().map(|master| master.name.clone()));
     let groups = Vec::from_iter(view.new.inventory.groups.keys().cloned()).join(", ");
@@ -60,7 +64,9 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
     }
     view.store.put_source(&cx.admin, source).await?;
     let round = async |view: &mut View| {
-        let other = [view.unknown(), routes::unregistered(view)].concat();
+        let mut other = view.unknown();
+        other.retain(|unknown| !is_finished || unknown.broker.is_none());
+        other.extend(routes::unregistered(view));
         if view.unknown().is_empty() {
             catalog::adopt(cx, view).await?;
         }
@@ -75,7 +81,16 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
     round::repeat(cx, ("registering", change.within), round).await
 }
 
-pub(super) async fn leave(options: &GlobalOptions, change: &Change) -> CliResult {
+#[derive(Debug, Args)]
+pub(crate) struct Leave {
+    /// Verify nothing, as when RocketMQ's name servers are gone. Applications that still use them lose the moved topics
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+pub(super) async fn leave(options: &GlobalOptions, Leave { force, change }: &Leave) -> CliResult {
     let cx = &Context::new(options, &change.security, change.dry_run)?;
     let store = Store::read(&cx.admin).await?;
     if !store.is_started {
@@ -89,11 +104,16 @@ pub(super) async fn leave(options: &GlobalOptions, change: &Change) -> CliResult
             return Ok((Verdict::Waiting, report));
         }
         if !cx.dry_run {
-            delete_state(cx, view).await?;
+            call_off(cx, view).await?;
+            delete_state(cx, &view.store).await?;
         }
         Ok((Verdict::Done, Report::new(&view.store)))
     };
-    round::repeat(cx, ("leaving", change.within), round).await?;
+    if !force {
+        round::repeat(cx, ("leaving", change.within), round).await?;
+    } else if !cx.dry_run {
+        delete_state(cx, &store).await?;
+    }
     let (start, source) = (Instant::now(), &store.source);
     while !cx.dry_run {
         let listings = RocketMq::read(&cx.rocketmq, source).await?.name_servers;
@@ -116,8 +136,18 @@ pub(super) async fn leave(options: &GlobalOptions, change: &Change) -> CliResult
 /// While one of these runs, applications cannot have changed their address safely.
 fn running_brokers(view: &View) -> Report {
     let text = "still running; stop RocketMQ's brokers, then change the applications' address";
-    let other =
-        view.old.masters.iter().map(|master| Remainder::new(Kind::Route, text).on(&master.name)).collect();
+    let listed = view.old.name_servers.iter().flat_map(|(_, info)| &info.brokers);
+    let running = BTreeSet::from_iter(
+        listed.filter(|(_, data)| data.cluster != view.store.source.raftmq_cluster).map(|(name, _)| name),
+    );
+    let mut other =
+        Vec::from_iter(running.into_iter().map(|name| Remainder::new(Kind::Route, text).on(name)));
+    if view.old.name_servers.is_empty() {
+        other.push(Remainder::new(
+            Kind::Unknown,
+            "no name server of RocketMQ responds; if all have stopped, pass --force",
+        ));
+    }
     Report { other, ..Report::new(&view.store) }
 }
 
@@ -137,7 +167,8 @@ async fn unreturned(cx: &Context<'_>, view: &View) -> CliResult<Report> {
     for broker_group in view.new.inventory.groups.keys() {
         for (topic, copy) in backlog::on_raftmq(cx, broker_group).await? {
             let counts = |group: &&str| {
-                view.old.has_group(group) && topics.values().all(|state| !state.abandoned.contains(*group))
+                let reads = |topic: &str| view.old.subscribers(topic).contains(group);
+                topics.iter().any(|(topic, state)| reads(topic) && !state.abandoned.contains(*group))
             };
             if let (Some(group), count @ 1..) =
                 (topic.strip_prefix(RETRY_PREFIX).filter(counts), backlog::retries(&copy))
@@ -151,7 +182,8 @@ async fn unreturned(cx: &Context<'_>, view: &View) -> CliResult<Report> {
     Ok(report)
 }
 
-async fn delete_state(cx: &Context<'_>, view: &mut View) -> CliResult {
+/// Restores the retry topics, unless the migration is finished.
+async fn call_off(cx: &Context<'_>, view: &mut View) -> CliResult {
     if !view.store.source.finished {
         finish::undo(cx, view).await?;
         let topics = view.new.inventory.topic_names().into_iter();
@@ -159,10 +191,14 @@ async fn delete_state(cx: &Context<'_>, view: &mut View) -> CliResult {
             output::warning(format!("the dead letters in {topic} stay on RaftMQ"));
         }
     }
+    Ok(())
+}
+
+async fn delete_state(cx: &Context<'_>, store: &Store) -> CliResult {
     for namespace in [MEASUREMENTS, dead_letters::PROGRESS] {
         for entry in cx.admin.list_kv(namespace).await?.entries {
             cx.admin.delete_kv(namespace, &entry.key, None).await.map_err(repeatable)?;
         }
     }
-    view.store.delete(&cx.admin).await
+    store.delete(&cx.admin).await
 }

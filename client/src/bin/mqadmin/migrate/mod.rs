@@ -46,7 +46,7 @@ pub(crate) enum MigrateCommand {
     /// Verify that RocketMQ has nothing left to deliver, and copy its dead letters
     Finish(Change),
     /// Withdraw from RocketMQ's name servers, after `finish` or after every topic has moved back
-    Leave(Change),
+    Leave(join::Leave),
 }
 
 /// The options of the commands that change something.
@@ -79,6 +79,6 @@ pub(crate) async fn run(options: &GlobalOptions, command: &MigrateCommand) -> Cl
         MigrateCommand::Back(arguments) => moving::back(options, arguments).await,
         MigrateCommand::Status(security) => round::status(&Context::new(options, security, false)?).await,
         MigrateCommand::Finish(change) => finish::run(options, change).await,
-        MigrateCommand::Leave(change) => join::leave(options, change).await,
+        MigrateCommand::Leave(arguments) => join::leave(options, arguments).await,
     }
 }

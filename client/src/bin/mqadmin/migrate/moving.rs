@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, ValueEnum};
-use mq_protocol::plan::WRITE;
 use mq_remoting::migration::{Direction, Move, Stage};
 
 use super::context::{Context, View, name};
@@ -161,13 +160,14 @@ impl Request<'_> {
         for (topic, state) in &mut topics {
             let ordered = self.is_ordered(view, topic, state, orderly.get(topic));
             state.ordered = ordered.map_err(|reason| CliError::usage(format!("topic {topic} {reason}")))?;
-            let was_open = state.stage >= Stage::Switched && state.direction == Direction::Forward;
+            let (had_moved, turns_while_closing) =
+                (state.has_moved(), state.stage == Stage::Closing && state.direction != self.direction);
             *state = stages::turn(state, self.direction)
                 .map_err(|reason| CliError::rejected(format!("topic {topic}: {reason}")))?;
             state.pause |= *pause && state.ordered;
             state.abandoned.extend(abandon.iter().cloned());
-            if state.ordered && state.stage <= Stage::Reading {
-                limit_masters(view, topic, state, was_open).await?;
+            if state.ordered && (state.stage <= Stage::Reading || turns_while_closing) {
+                limit_masters(view, topic, state, had_moved).await?;
             }
         }
         if *pause && topics.values().all(|state| !state.ordered) {
@@ -217,6 +217,9 @@ impl Request<'_> {
                 view.new = cx.cluster().await?;
             }
             view.store.put_topic(&cx.admin, topic, state.clone()).await?;
+            if self.direction == Direction::Forward && state.stage > Stage::Announced {
+                catalog::unsubscribe(cx, view, topic, &self.selection.abandon).await?;
+            }
             cx.step(topic, state);
         }
         Ok(())
@@ -226,16 +229,17 @@ impl Request<'_> {
 /// Handles name servers that change the masters of an ordered topic only one after another. Producers that find no queue
 /// ask for the route at every send, so some would see the first master alone.
 async fn limit_masters(view: &View, topic: &str, state: &mut Move, is_returning: bool) -> CliResult {
-    let writable = view
-        .old
-        .copies(topic)
-        .filter(|(master, copy)| state.permissions.get(&master.name).unwrap_or(&copy.perm) & WRITE != 0);
-    let writable = Vec::from_iter(writable.map(|(master, copy)| (copy.write_queue_nums, &master.name)));
+    let writable = routes::writable(&view.old, topic, state);
     if writable.len() < 2
         || state.only_master.is_some()
         || routes::can_change_atomically(&view.old, topic).await?
     {
         return Ok(());
+    }
+    if state.stage > Stage::Reading {
+        return Err(CliError::rejected(format!(
+            "topic {topic}: RocketMQ 4's name servers cannot reopen its masters at once; complete the current move first"
+        )));
     }
     let consequence = match writable.into_iter().max().filter(|_| is_returning) {
         Some((_, master)) => format!("only {} will take its sends", state.only_master.insert(master.clone())),
@@ -255,10 +259,9 @@ fn preview(cx: &Context<'_>, view: &View, topic: &str, state: &Move, goal: Stage
         ..state.clone()
     };
     let masters = view.old.copies(topic).map(|(master, copy)| {
-        let original = state.permissions.get(&master.name).copied().unwrap_or(copy.perm);
         format!(
             "{} on {}, ",
-            output::permission_name(end.rocketmq_permission(&master.name, original)),
+            output::permission_name(end.rocketmq_permission(&master.name, copy.perm)),
             master.name
         )
     });

@@ -19,6 +19,7 @@ use crate::error::CliResult;
 use crate::printable;
 
 const GET_TIMER_CHECK_POINT: i32 = 60;
+const GET_TIMER_METRICS: i32 = 61;
 const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
 const TIMER_TOPIC: &str = "rmq_sys_wheel_timer";
 const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
@@ -174,16 +175,25 @@ impl Tally<'_> {
         }
     }
 
-    async fn timers(&mut self) -> CliResult {
+    async fn timers(&mut self, all_have_moved: bool) -> CliResult {
         let server = &self.master.server;
         let checkpoint = server.call(Frame::request(GET_TIMER_CHECK_POINT)).await?.body;
         let [delivered, _, enqueued, ..] = checkpoint.as_chunks().0 else {
             return Err(server.unavailable("the timer checkpoint is too short"));
         };
         let [delivered, enqueued] = [*delivered, *enqueued].map(u64::from_be_bytes);
-        // The broker's counts per topic are not used, because a crash leaves them too low or too high.
         let (entries, mut unexamined) = self.scan(TIMER_TOPIC, 0, 0).await?;
-        if unexamined > 0 {
+        if unexamined > 0 && !all_have_moved {
+            // A crash leaves the broker's own counts too low or too high, so in the end the whole wheel must be empty.
+            let metrics: Value = server.query(Frame::request(GET_TIMER_METRICS)).await?;
+            for (topic, metric) in metrics["timingCount"].as_object().into_iter().flatten() {
+                let remainder =
+                    Remainder::new(Kind::Timers, "in all, by the broker's count").on(&self.master.name);
+                self.found
+                    .push((Some(topic.clone()), remainder.count(metric["count"].as_u64().unwrap_or(0))));
+            }
+            unexamined = 0;
+        } else if unexamined > 0 {
             let runtime: Value = server.query(Frame::request(request::GET_BROKER_RUNTIME_INFO)).await?;
             let number =
                 |key| runtime["table"][key].as_str().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX);
@@ -199,8 +209,8 @@ impl Tally<'_> {
 
     async fn delay_levels(&mut self) -> CliResult {
         let progress: Value = self.master.server.query(Frame::request(request::GET_ALL_DELAY_OFFSET)).await?;
-        let levels = self.master.setting("messageDelayLevel").unwrap_or(mq_remoting::delay_levels::DEFAULT);
-        for (queue, delay) in (0..).zip(levels.split_whitespace()) {
+
+        for (queue, delay) in (0..).zip(self.master.delay_levels().split_whitespace()) {
             let from = progress["offsetTable"][(queue + 1).to_string()].as_u64().unwrap_or(0);
             let found = self.scan(SCHEDULE_TOPIC, queue, from).await?;
             self.add(Kind::Delayed, found, &format!("with a delay of {delay}"));
@@ -238,6 +248,7 @@ pub(super) async fn count(
     scans: &Scans,
     old: &RocketMq,
     master: &Master,
+    all_have_moved: bool,
 ) -> CliResult<Vec<(Option<String>, Remainder)>> {
     let mut tally = Tally { scans, master, found: Vec::new() };
     for key in HIDDEN_STORES.into_iter().filter(|key| master.is_enabled(key)) {
@@ -247,7 +258,7 @@ pub(super) async fn count(
     let halves = tally.scan(HALF_TOPIC, 0, master.committed(HALF_GROUP, HALF_TOPIC, 0).unwrap_or(0)).await?;
     tally.add(Kind::Transactions, halves, "open, or ended since the broker's last check");
     if master.is_enabled("timerWheelEnable") {
-        tally.timers().await?;
+        tally.timers(all_have_moved).await?;
     }
     tally.delay_levels().await?;
     let queues = |prefix| {

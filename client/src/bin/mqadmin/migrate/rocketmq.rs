@@ -7,9 +7,10 @@ use futures::future::join_all;
 use mq_protocol::message::Record;
 use mq_protocol::message::record::total_size;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX, TRACE_TOPIC};
+use mq_protocol::plan::{READ, WRITE};
 use mq_remoting::listings::{ClusterInfo, MASTER_ID};
 use mq_remoting::migration::Source;
-use mq_remoting::{Frame, request, response};
+use mq_remoting::{Frame, delay_levels, request, response};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -123,6 +124,11 @@ impl RocketMq {
         Ok(found)
     }
 
+    /// Returns whether no name server lists a master.
+    pub(super) fn has_stopped(&self) -> bool {
+        self.masters.is_empty() && self.failures.iter().all(|(broker, _)| broker.is_none())
+    }
+
     /// Returns the topics that move. RocketMQ does not let the permission of the trace topic change.
     pub(super) fn topics(&self) -> BTreeSet<&str> {
         let own = |master: &Master| {
@@ -205,6 +211,15 @@ impl Master {
 
     pub(super) fn is_enabled(&self, key: &str) -> bool {
         self.setting(key).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    pub(super) fn delay_levels(&self) -> &str {
+        self.setting("messageDelayLevel").unwrap_or(delay_levels::DEFAULT)
+    }
+
+    /// Returns the broker's own permission, which limits those of its topics in routes.
+    pub(super) fn permission(&self) -> u32 {
+        self.setting("brokerPermission").and_then(|value| value.parse().ok()).unwrap_or(READ | WRITE)
     }
 
     pub(super) fn committed(&self, group: &str, topic: &str, queue: u32) -> Option<u64> {

@@ -20,6 +20,8 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a command may exceed its time, beyond a pause, to complete a change of permissions.
 const OVERTIME: Duration = Duration::from_secs(10);
+/// The most ordered topics that close in one round. None opens before the last has closed.
+const CLOSING_MAX: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -73,8 +75,13 @@ pub(super) async fn repeat(
     }
 }
 
-pub(super) fn times(view: &View) -> Times {
-    Times { now: SystemClock::wall_now_ms(), route_refresh: view.store.source.route_refresh_ms }
+/// Returns the times of an observation that began at `start` and has just ended.
+pub(super) fn times(view: &View, start: u64) -> Times {
+    Times {
+        now: start,
+        observed: SystemClock::wall_now_ms(),
+        route_refresh: view.store.source.route_refresh_ms,
+    }
 }
 
 /// Returns all topics of the migration, and those that RocketMQ has gained since. One that it has deleted before its move
@@ -91,6 +98,16 @@ pub(super) fn all_topics(view: &View) -> BTreeMap<String, Move> {
     topics
 }
 
+async fn compare_routes(view: &View, topic: &str, state: &Move) -> CliResult<routes::Differences> {
+    routes::compare(
+        view,
+        topic,
+        state,
+        &Vec::from_iter(view.copies(topic).into_iter().map(|(group, _)| group)),
+    )
+    .await
+}
+
 /// With `in_full`, also measures the backlogs on which no stage depends.
 async fn observe(
     cx: &Context<'_>,
@@ -104,14 +121,12 @@ async fn observe(
         )
     };
     let mut consumers = consumers::missing(cx, view, &those(&|state| state.stage <= Stage::Reading)).await?;
-    let with_pending = in_full || topics.values().any(|state| state.stage >= Stage::Switched);
+
     let mut backlogs =
-        backlog::measure(cx, view, &those(&|state| in_full || stages::needs_backlog(state)), with_pending)
-            .await?;
+        backlog::measure(cx, view, &those(&|state| in_full || stages::needs_backlog(state))).await?;
     let mut observations = Vec::new();
     for (topic, state) in topics {
-        let groups = Vec::from_iter(view.copies(topic).into_iter().map(|(group, _)| group));
-        let routes = routes::compare(view, topic, state, &groups).await?;
+        let routes = compare_routes(view, topic, state).await?;
         observations.push(Observation {
             routes,
             consumers: consumers.remove(topic).unwrap_or_default(),
@@ -127,7 +142,7 @@ pub(super) async fn assess(
     view: &View,
     topics: &BTreeMap<String, Move>,
 ) -> CliResult<Report> {
-    let (mut report, times) = (Report::new(&view.store), times(view));
+    let (mut report, times) = (Report::new(&view.store), times(view, SystemClock::wall_now_ms()));
     for ((topic, state), seen) in topics.iter().zip(observe(cx, view, topics, true).await?) {
         let (_, mut remaining) = stages::advance(state, &seen, times, state.stage);
         if state.stage < Stage::Switched {
@@ -153,20 +168,25 @@ pub(super) async fn advance(
         return Ok((Verdict::Changing, report));
     }
     report.other = routes::unregistered(view);
-    // Sends fail meanwhile, so these do not wait for the measurement of the others.
-    let is_closed = |state: &Move| state.stage == Stage::Closing && !state.pause;
-    let (mut is_changing, mut is_done) = (topics.values().any(is_closed), report.other.is_empty());
-    topics.retain(|_, state| !is_changing || is_closed(state));
-    // A quiet period must have ended before the measurement began, but a new one starts after it.
-    let (times, observations) = (times(view), observe(cx, view, &topics, false).await?);
-    let (mut decided, measured_at) = (Vec::new(), SystemClock::wall_now_ms());
+    // Sends fail until these open, so they do not wait for the measurement of the others.
+    let mut closed = BTreeMap::new();
+    for (topic, state) in topics.iter().filter(|(_, state)| state.stage == Stage::Closing && !state.pause) {
+        if compare_routes(view, topic, state).await?.remaining.is_empty() {
+            closed.insert(topic.clone(), state.clone());
+        }
+    }
+    let (mut is_changing, mut is_done) = (!closed.is_empty(), report.other.is_empty());
+    let topics = if is_changing { closed } else { topics };
+    let (start, observations) = (SystemClock::wall_now_ms(), observe(cx, view, &topics, false).await?);
+    let (times, mut decided, mut closing) = (times(view, start), Vec::new(), 0);
     for ((topic, state), seen) in topics.iter().zip(observations) {
         if seen.routes.is_outdated {
+            view.store.confirm(&cx.admin, topic).await?;
             routes::enforce_on_rocketmq(&view.old, topic, state, true).await?;
         }
-        let (mut next, waits) = stages::advance(state, &seen, times, goal);
-        let starts = next.confirmed_at.iter_mut().chain(next.mark.iter_mut().map(|mark| &mut mark.at));
-        starts.filter(|start| **start == times.now).for_each(|start| *start = measured_at);
+        let must_queue = state.ordered && state.stage == Stage::Reading && closing >= CLOSING_MAX;
+        let (next, waits) = stages::advance(state, &seen, times, if must_queue { state.stage } else { goal });
+        closing += usize::from((state.stage, next.stage) == (Stage::Reading, Stage::Closing));
         is_done &= next.stage >= goal && seen.routes.remaining.is_empty();
         decided.push((topic, state, next, waits));
     }
@@ -201,7 +221,11 @@ async fn enforce(cx: &Context<'_>, view: &mut View, topics: &mut BTreeMap<String
             }
         }
         view.store.put_topic(&cx.admin, topic, state.clone()).await?;
-        has_changed |= routes::enforce(view, topic, state).await?;
+        if !routes::is_enforced(view, topic, state) {
+            view.store.confirm(&cx.admin, topic).await?;
+            routes::enforce(view, topic, state).await?;
+            has_changed = true;
+        }
     }
     Ok(has_changed)
 }

@@ -1,7 +1,8 @@
 //! Gives a topic the permissions of its stage, and reads them back from every name server.
 
 use futures::future::join_all;
-use mq_protocol::plan::{Plan, READ, Step, WRITE};
+use mq_protocol::cluster::TopicInfo;
+use mq_protocol::plan::{INHERIT, Plan, READ, Step, WRITE};
 use mq_remoting::listings::{MASTER_ID, QueueData, Route};
 use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
 use mq_remoting::{Frame, request, response};
@@ -23,11 +24,9 @@ pub(super) struct Differences {
 
 /// Returns each copy on RocketMQ with the permission that it must have.
 fn wanted<'a>(old: &'a RocketMq, topic: &'a str, state: &Move) -> Vec<(&'a Master, &'a TopicConfig, u32)> {
-    let want = |(master, copy): (&'a Master, &'a TopicConfig)| {
-        let original = state.permissions.get(&master.name).copied().unwrap_or(copy.perm);
-        (master, copy, state.rocketmq_permission(&master.name, original))
-    };
-    old.copies(topic).map(want).collect()
+    old.copies(topic)
+        .map(|(master, copy)| (master, copy, state.rocketmq_permission(&master.name, copy.perm)))
+        .collect()
 }
 
 /// Changes the permissions of several masters in one step of each name server. Returns `false` if one is too old for that.
@@ -46,12 +45,7 @@ pub(super) async fn can_change_atomically(old: &RocketMq, topic: &str) -> CliRes
 }
 
 /// Changes the permissions on RocketMQ that differ from the stage. With `renew`, all masters register theirs again.
-pub(super) async fn enforce_on_rocketmq(
-    old: &RocketMq,
-    topic: &str,
-    state: &Move,
-    renew: bool,
-) -> CliResult<bool> {
+pub(super) async fn enforce_on_rocketmq(old: &RocketMq, topic: &str, state: &Move, renew: bool) -> CliResult {
     let wanted = wanted(old, topic, state);
     let changes = wanted.iter().any(|(_, copy, permission)| copy.perm != *permission);
     // A producer that saw only some of the masters would send its keys to other queues.
@@ -60,7 +54,7 @@ pub(super) async fn enforce_on_rocketmq(
             broker_name: master.name.clone(),
             read_queue_nums: copy.read_queue_nums,
             write_queue_nums: copy.write_queue_nums,
-            perm,
+            perm: perm & (master.permission() | INHERIT),
             topic_sys_flag: copy.topic_sys_flag,
         });
         publish(old, topic, &Route { queues: queues.collect() }).await?;
@@ -68,7 +62,7 @@ pub(super) async fn enforce_on_rocketmq(
     let outdated = wanted.iter().filter(|(_, copy, permission)| copy.perm != *permission || renew);
     let results =
         join_all(outdated.map(|(master, copy, permission)| master.permit(topic, copy, *permission))).await;
-    results.into_iter().collect::<CliResult>().map(|()| changes)
+    results.into_iter().collect()
 }
 
 /// Returns the steps that hold or release the copy of an ordered topic on RaftMQ.
@@ -81,16 +75,48 @@ fn holds(view: &View, topic: &str, state: &Move) -> Vec<Step> {
     copies.map(|(group, copy)| Step::permit(group, &name(topic), copy.permission ^ READ)).collect()
 }
 
-/// Returns whether anything had to change.
-pub(super) async fn enforce(view: &View, topic: &str, state: &Move) -> CliResult<bool> {
+/// Returns whether the brokers of both clusters have the permissions of the stage.
+pub(super) fn is_enforced(view: &View, topic: &str, state: &Move) -> bool {
+    holds(view, topic, state).is_empty()
+        && wanted(&view.old, topic, state).iter().all(|(_, copy, permission)| copy.perm == *permission)
+}
+
+pub(super) async fn enforce(view: &View, topic: &str, state: &Move) -> CliResult {
     let plan = Plan { name: name(topic), steps: holds(view, topic, state), ..Plan::default() };
-    if !plan.steps.is_empty() {
-        view.new
-            .execute(vec![plan.clone()], |_| true, &|_, _| Ok(plan.clone()), &|| {})
-            .await
-            .check("topic")?;
-    }
-    Ok(enforce_on_rocketmq(&view.old, topic, state, false).await? || !plan.steps.is_empty())
+    view.new.execute(vec![plan.clone()], |_| true, &|_, _| Ok(plan.clone()), &|| {}).await.check("topic")?;
+    enforce_on_rocketmq(&view.old, topic, state, false).await
+}
+
+/// Returns the masters that would take a topic's sends without the migration, with their write queues.
+pub(super) fn writable<'a>(old: &'a RocketMq, topic: &'a str, state: &Move) -> Vec<(u32, &'a String)> {
+    let open = old
+        .copies(topic)
+        .filter(|(master, copy)| state.original(&master.name, copy.perm) & master.permission() & WRITE != 0);
+    open.map(|(master, copy)| (copy.write_queue_nums, &master.name))
+        .filter(|(queues, _)| *queues > 0)
+        .collect()
+}
+
+/// Returns a remainder if the origin takes sends and the destination could not.
+fn read_only_destination(view: &View, topic: &str, state: &Move) -> Option<Remainder> {
+    let is_open = |(group, copy): &(&str, &TopicInfo)| {
+        copy.is_writable()
+            && !view.new.inventory.groups[*group].rejects_sends
+            && !view.read_only_groups.contains(*group)
+    };
+    let side = match (
+        state.direction,
+        !writable(&view.old, topic, state).is_empty(),
+        view.copies(topic).iter().any(is_open),
+    ) {
+        (Direction::Forward, true, false) => "RaftMQ",
+        (Direction::Back, false, true) => "RocketMQ",
+        _ => return None,
+    };
+    Some(Remainder::new(
+        Kind::Route,
+        format!("the topic is read-only or missing on {side}, so its sends would fail"),
+    ))
 }
 
 /// Compares both clusters and every name server with the stage. `groups` are the broker groups that publish the topic.
@@ -113,20 +139,24 @@ pub(super) async fn compare(
         );
     }
     let own = state.raftmq_permission();
-    let takes_sends = masters.iter().any(|(master, copy, _)| {
-        copy.write_queue_nums > 0 && state.permissions.get(&master.name).unwrap_or(&copy.perm) & WRITE != 0
-    });
+    let takes_sends = !writable(&view.old, topic, state).is_empty();
+    found
+        .remaining
+        .extend(read_only_destination(view, topic, state).filter(|_| state.stage == Stage::Reading));
     for (server, _) in &view.old.name_servers {
         let request = Frame::request(request::GET_ROUTEINFO_BY_TOPIC).with("topic", topic);
         let route: Route = server.find(request, response::TOPIC_NOT_EXIST).await?.unwrap_or_default();
         let listed =
             |broker: &str| route.queues.iter().find(|data| data.broker_name == broker).map(|data| data.perm);
         for (master, _, permission) in &masters {
-            // A master masks its topics with its own permission.
-            let mask =
-                master.setting("brokerPermission").and_then(|mask| mask.parse().ok()).unwrap_or(READ | WRITE);
-            let differs = found.check(&master.name, &server.label, listed(&master.name), permission & mask);
-            found.is_outdated |= differs && listed(&master.name).is_some();
+            let actual = listed(&master.name);
+            // An operator may have closed the whole master, with `brokerPermission` or `wipeWritePerm`.
+            let may_be_closed = state.direction == Direction::Forward || master.permission() & WRITE == 0;
+            if !(may_be_closed && actual.is_some_and(|actual| actual & (READ | WRITE) == READ)) {
+                found.is_outdated |=
+                    found.check(&master.name, &server.label, actual, permission & master.permission())
+                        && actual.is_some();
+            }
         }
         // Some broker groups may be read-only, as during a drain.
         let is_served = !takes_sends || groups.iter().any(|group| listed(group) == Some(own));

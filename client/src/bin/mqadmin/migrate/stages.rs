@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mq_remoting::migration::{Direction, Kind, Mark, Move, Remainder, Stage};
 
@@ -23,7 +23,10 @@ pub(super) struct Observation {
 /// In milliseconds.
 #[derive(Clone, Copy)]
 pub(super) struct Times {
+    /// When the observation began. A wait must have ended by then.
     pub now: u64,
+    /// When it ended, and a new wait starts.
+    pub observed: u64,
     pub route_refresh: u64,
 }
 
@@ -43,9 +46,14 @@ pub(super) fn needs_backlog(state: &Move) -> bool {
 pub(super) fn advance(state: &Move, seen: &Observation, times: Times, goal: Stage) -> (Move, Vec<Remainder>) {
     let (mut next, mut waits) = (state.clone(), [&seen.routes.remaining[..], &seen.consumers].concat());
     if seen.routes.remaining.is_empty() {
-        next.confirmed_at.get_or_insert(times.now);
+        next.confirmed_at.get_or_insert(times.observed);
     } else if state.stage < Stage::Switched || seen.routes.misdirects_sends {
         next.confirmed_at = None;
+    }
+    if !seen.consumers.is_empty() {
+        // A consumer that connects late must still rebalance before the first send.
+        next.confirmed_at =
+            next.confirmed_at.map(|since| since.max(times.now.saturating_sub(times.route_refresh)));
     }
     let is_transient = matches!(state.stage, Stage::Announced | Stage::Opening)
         || state.stage == Stage::Closing && !state.pause;
@@ -86,16 +94,16 @@ pub(super) fn advance(state: &Move, seen: &Observation, times: Times, goal: Stag
     (next, waits)
 }
 
-/// Finds the groups that are more than about one route refresh behind. All consumers would wait for them after the switch.
+/// Finds the groups whose lag exceeds half of the recent sends. All consumers would wait for them after the switch.
 fn laggards(state: &mut Move, backlog: &Backlog, times: Times) -> Vec<Remainder> {
     let recent = state.mark.filter(|mark| times.left(mark.at, 4).is_some());
-    let mark = *state.mark.insert(recent.unwrap_or(Mark { end: backlog.end, at: times.now }));
+    let mark = *state.mark.insert(recent.unwrap_or(Mark { end: backlog.end, at: times.observed }));
     let mut lags = BTreeMap::<_, u64>::new();
     for remainder in backlog.remaining.iter().filter(|remainder| remainder.kind == Kind::Backlog) {
         *lags.entry(remainder.consumer_group.as_deref().unwrap_or("")).or_default() +=
             remainder.messages.unwrap_or(0);
     }
-    let behind = lags.into_iter().filter(|(_, lag)| *lag > backlog.end.saturating_sub(mark.end));
+    let behind = lags.into_iter().filter(|(_, lag)| *lag > backlog.end.saturating_sub(mark.end) / 2);
     let text = "not consumed; an ordered topic switches only when every group keeps up";
     behind.map(|(group, lag)| Remainder::new(Kind::Backlog, text).of(group).count(lag)).collect()
 }
@@ -103,7 +111,7 @@ fn laggards(state: &mut Move, backlog: &Backlog, times: Times) -> Vec<Remainder>
 /// RocketMQ accepts sends whatever the permission, so only a quiet period shows that the producers have moved.
 fn growth(state: &mut Move, backlog: &Backlog, times: Times) -> Option<Remainder> {
     let unchanged = state.mark.filter(|mark| mark.end == backlog.end);
-    let mark = *state.mark.insert(unchanged.unwrap_or(Mark { end: backlog.end, at: times.now }));
+    let mark = *state.mark.insert(unchanged.unwrap_or(Mark { end: backlog.end, at: times.observed }));
     let left = times.left(mark.at, 1)?;
     Some(Remainder::new(Kind::LateSends, format!("the old queues must not grow for {left} s more")))
 }
@@ -121,5 +129,14 @@ pub(super) fn turn(state: &Move, direction: Direction) -> Result<Move, String> {
             return Err("both sides may have unconsumed messages, so turning now would reorder them; complete the current move first".to_owned());
         }
     };
-    Ok(Move { stage, direction, held: false, pause: false, confirmed_at: None, mark: None, ..state.clone() })
+    Ok(Move {
+        stage,
+        direction,
+        held: false,
+        pause: false,
+        abandoned: BTreeSet::new(),
+        confirmed_at: None,
+        mark: None,
+        ..state.clone()
+    })
 }

@@ -51,6 +51,13 @@ impl Store {
         Ok(())
     }
 
+    /// Fails if another command has changed a topic's state, whose permissions this one must then not restore.
+    pub(super) async fn confirm(&self, admin: &Admin, topic: &str) -> CliResult {
+        let key = topic_key(topic);
+        let is_same = self.revisions.get(&key) == Some(&admin.get_kv(STATE, &key).await?.revision);
+        if is_same { Ok(()) } else { Err(conflict(&key)) }
+    }
+
     async fn put(&mut self, admin: &Admin, key: String, value: &impl Serialize) -> CliResult {
         let (value, expected) =
             (serde_json::to_vec(value).map_err(CliError::failed)?, self.revisions.get(&key));
@@ -70,10 +77,14 @@ impl Store {
     }
 }
 
+fn conflict(key: &str) -> CliError {
+    CliError::unavailable(format!("another command has changed {key}"))
+}
+
 fn revision(key: &str, change: Result<KvChange, AdminError>) -> CliResult<u64> {
     match change.map_err(repeatable)? {
         KvChange::Done { revision, .. } => Ok(revision),
-        KvChange::Conflict { .. } => Err(CliError::unavailable(format!("another command has changed {key}"))),
+        KvChange::Conflict { .. } => Err(conflict(key)),
     }
 }
 

@@ -1,5 +1,7 @@
 //! Checks RocketMQ's topics, consumer groups and connected clients.
 
+use std::collections::BTreeMap;
+
 use mq_protocol::plan::Inventory;
 use mq_remoting::routes::ORDER_TOPICS;
 use mq_remoting::{Frame, request, response};
@@ -8,6 +10,7 @@ use serde_json::Value;
 use super::Findings;
 use crate::error::CliResult;
 use crate::metadata::{Outcome, import};
+use crate::migrate::consumers::Members;
 use crate::migrate::rocketmq::RocketMq;
 use crate::migrate::{catalog, consumers};
 
@@ -100,7 +103,7 @@ impl Findings {
                     "use a tag or SQL filter",
                 );
             }
-            if members.consume_type.as_deref() == Some("CONSUME_ACTIVELY") {
+            if members.pull() {
                 let problem = "a pull consumer that assigns its own queues may not notice RaftMQ's";
                 self.warn(
                     "pull-consumer",
@@ -135,8 +138,20 @@ impl Findings {
     }
 
     pub(super) async fn unmeasured(&mut self, old: &RocketMq) -> CliResult {
-        let mut broadcasting = consumers::connected(old).await?;
-        broadcasting.retain(|_, members| members.message_model.as_deref() == Some("BROADCASTING"));
+        let is_broadcasting =
+            |(_, members): &(&str, Members)| members.message_model.as_deref() == Some("BROADCASTING");
+        let (broadcasting, clustering): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            consumers::connected(old).await?.into_iter().partition(is_broadcasting);
+        for (group, members) in clustering.iter().filter(|(_, members)| members.pull()) {
+            for topic in
+                members.subscription_table.keys().filter(|topic| !old.subscribers(topic).contains(group))
+            {
+                let problem =
+                    format!("it has committed no offset in topic {topic}, so no command sees its backlog");
+                let remedy = "keep it caught up until RocketMQ's brokers stop";
+                self.warn("no-offsets", &format!("consumer group {group}"), &problem, remedy);
+            }
+        }
         for group in broadcasting.keys() {
             let problem =
                 "its members keep their own offsets, so one that is stopped or lags can miss messages";

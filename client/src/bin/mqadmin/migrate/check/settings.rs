@@ -29,10 +29,6 @@ pub(super) fn maxima() -> Value {
     json!({ "limits": { "body_bytes_max": BODY_BYTES_MAX } })
 }
 
-fn levels(master: &Master) -> &str {
-    master.setting("messageDelayLevel").unwrap_or(delay_levels::DEFAULT)
-}
-
 /// Returns the names that a new cluster or broker group must not have. Each also publishes a topic of its name.
 fn taken(old: &RocketMq) -> BTreeSet<&str> {
     let brokers =
@@ -70,7 +66,17 @@ impl Findings {
                 self.error("default-pop", subject, "defaultMessageRequestMode=POP is not supported", remedy);
             }
             let first = &old.masters[0];
-            if delay_levels::parse(levels(master)) != delay_levels::parse(levels(first)) {
+            if master.cluster != first.cluster {
+                let problem =
+                    format!("it shares the name servers of {}, and `finish` waits for both", first.cluster);
+                self.warn(
+                    "several-clusters",
+                    &format!("cluster {}", master.cluster),
+                    &problem,
+                    "migrate both, or separate them first",
+                );
+            }
+            if delay_levels::parse(master.delay_levels()) != delay_levels::parse(first.delay_levels()) {
                 let problem = format!("its messageDelayLevel differs from that of {}", first.name);
                 self.error("delay-levels", subject, &problem, "give all masters the same levels");
             }
@@ -122,7 +128,7 @@ impl Findings {
                     &remedy,
                 );
             }
-            let theirs = levels(master);
+            let theirs = master.delay_levels();
             if let Some(ours) = config["delay_levels"]
                 .as_str()
                 .filter(|ours| delay_levels::parse(ours) != delay_levels::parse(theirs))
@@ -179,7 +185,7 @@ pub(super) async fn init_command(options: &GlobalOptions, old: &RocketMq, hosts:
     words.extend(
         old.masters
             .first()
-            .map(levels)
+            .map(Master::delay_levels)
             .filter(is_custom)
             .into_iter()
             .flat_map(|table| ["--delay-levels", table]),

@@ -8,7 +8,13 @@ fn seen(end: u64, remaining: &[Kind]) -> Observation {
 }
 
 fn at(seconds: u64, state: &Move, seen: &Observation) -> Move {
-    advance(state, seen, Times { now: seconds * 1_000, route_refresh: 30_000 }, Stage::Drained).0
+    advance(
+        state,
+        seen,
+        Times { now: seconds * 1_000, observed: seconds * 1_000, route_refresh: 30_000 },
+        Stage::Drained,
+    )
+    .0
 }
 
 /// Returns the state after each second of five minutes.
@@ -101,4 +107,16 @@ fn an_ordered_topic_switches_under_load_but_not_with_a_stopped_group() {
     let ordered = || Move { ordered: true, ..Move::default() };
     assert_eq!(last(ordered(), |second| seen(second, &[Kind::Backlog])).0, Stage::Switched);
     assert_eq!(last(ordered(), |_| seen(9, &[Kind::Backlog])).0, Stage::Reading);
+    let stopped_at_the_start = |second| if second < 30 { seen(0, &[]) } else { seen(5, &[Kind::Backlog]) };
+    assert_eq!(last(ordered(), stopped_at_the_start).0, Stage::Reading);
+}
+
+#[test]
+fn a_consumer_that_connects_late_gets_time_to_rebalance() {
+    let connecting = |second| Observation {
+        consumers: Vec::from_iter((second <= 200).then(|| Remainder::new(Kind::Consumers, ""))),
+        ..seen(0, &[])
+    };
+    let states = run(Move { stage: Stage::Reading, ..Move::default() }, connecting);
+    assert_eq!(states.iter().position(|state| state.stage == Stage::Opening), Some(231));
 }
