@@ -12,6 +12,7 @@ pub mod lease;
 mod linearizable;
 pub mod log;
 mod meta;
+mod migration;
 pub mod monitor;
 pub mod order;
 pub mod pending;
@@ -132,6 +133,7 @@ impl Checker {
             dedup::CHECKER,
             topic::CHECKER,
             retain::CHECKER,
+            migration::CHECKER,
             // These check responses as they arrive, and record only what they find.
             Checker::new("contract", &[], |_, _| Findings::default()),
             Checker::new("stream", &[], |_, _| Findings::default()),

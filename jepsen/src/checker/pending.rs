@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::clock::Skews;
-use super::{Anomaly, coverage, log};
+use super::{Anomaly, Delivered, coverage, log};
 use crate::history::record::{Payload, Record};
 use crate::history::{History, Operation, Outcome};
 
@@ -79,10 +79,7 @@ pub fn check(history: &History, operations: &[Operation]) -> Vec<Anomaly> {
     let skews = Skews::from_history(history);
     for (mid, message) in group_by_message(history, operations) {
         let Some(send) = message.send else { continue };
-        anomalies.extend(match message.due_ms {
-            Some(due_ms) => check_delayed((mid, send, due_ms), &message, &skews),
-            None => check_transaction((mid, send), &message, &history.records),
-        });
+        anomalies.extend(check_visibility(mid, &message, history, &skews));
         anomalies.extend(lost((mid, send), &message, &scans));
         if let (Some(due_ms), Some(seen)) = (message.due_ms, message.seen)
             && history.header.faults.is_empty()
@@ -95,6 +92,36 @@ pub fn check(history: &History, operations: &[Operation]) -> Vec<Anomaly> {
         }
     }
     anomalies
+}
+
+/// Checks when messages became visible to consumers, in a history without pulls. Does not look for losses.
+pub(super) fn check_deliveries(
+    history: &History,
+    operations: &[Operation],
+    deliveries: &[Delivered<'_>],
+) -> Vec<Anomaly> {
+    let skews = Skews::from_history(history);
+    let mut messages = group_by_message(history, operations);
+    for delivered in deliveries {
+        if let Some(message) = messages.get_mut(delivered.message.mid.as_str()) {
+            let seen = (delivered.end(), delivered.op.invoked, skews.real_ms(delivered.end()));
+            message.seen = Some(message.seen.map_or(seen, |earlier| earlier.min(seen)));
+        }
+    }
+    messages.iter().flat_map(|(mid, message)| check_visibility(mid, message, history, &skews)).collect()
+}
+
+fn check_visibility(
+    mid: &str,
+    message: &MessageHistory<'_>,
+    history: &History,
+    skews: &Skews,
+) -> Vec<Anomaly> {
+    match (message.send, message.due_ms) {
+        (Some(send), Some(due_ms)) => check_delayed((mid, send, due_ms), message, skews),
+        (Some(send), None) => check_transaction((mid, send), message, &history.records),
+        (None, _) => Vec::new(),
+    }
 }
 
 fn check_delayed(
