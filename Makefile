@@ -8,13 +8,14 @@ export RUSTC_WRAPPER ?= $(CURDIR)/deploy/rustc-wrapper
 FILE ?= Cargo.lock
 PREFIX ?= /usr/local
 
-.PHONY: help setup setup-build build release programs dist install demo test test-all check fix long matrices bench bench-long down
+.PHONY: help setup setup-build build release programs dist install demo demo-migrate test test-all check fix long matrices bench bench-long down
 
 # Link-time optimisation takes minutes per binary.
 test test-all matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
 
 help:
 	@echo "make demo [FILE=...]    three name servers, three brokers: send every line, kill leaders, receive, compare"
+	@echo "make demo-migrate       moves a real RocketMQ and its running applications to RaftMQ; needs JDK 17 and Maven"
 	@echo "make release            optimised binaries (make build: debug binaries)"
 	@echo "make dist               a tarball, a Debian package and an RPM in dist/"
 	@echo "make install [PREFIX=]  installs the programs, systemd units and completions (default: /usr/local)"
@@ -61,6 +62,13 @@ demo:
 	@[ -s "$(FILE)" ] || [ ! -f "$(FILE)" ] || { echo "error: $(FILE) is empty; the demo needs at least one line" >&2; exit 2; }
 	@$(MAKE) --no-print-directory build
 	@$(WITH_ENV) bash deploy/cluster.sh demo "$(FILE)" --bin "$$CARGO_TARGET_DIR/debug" $(DEMO_ARGS)
+
+demo-migrate:
+	@for tool in javac mvn python3 ip unshare nsenter; do \
+	  PATH=$$PATH:/usr/sbin:/sbin command -v $$tool >/dev/null || { echo "error: the demo needs $$tool" >&2; exit 2; }; done
+	@$(MAKE) --no-print-directory build
+	@echo "Installing RocketMQ and its clients from Maven, unless they are cached"
+	@$(WITH_ENV) tests/migration/run.sh "$$CARGO_TARGET_DIR/debug" demo
 
 # .ci/stages runs the setup that its stages need.
 test:

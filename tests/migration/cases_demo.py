@@ -5,7 +5,7 @@ import sys
 from functools import partial
 
 from applications import FAST_CLIENTS, install
-from case import Run, case, expect, wait_until
+from case import Run, case, wait_until
 from cases_moves import ORDERS, PAYMENTS, REMINDERS
 from load import Topic
 from moves import Migration
@@ -31,9 +31,8 @@ def show(new: RaftMQ, *arguments: str) -> None:
     command.wait()
 
 
-@case("demo", versions=("5.5.0",), install=partial(install, FAST_CLIENTS))
+@case("demo", versions=("5.5.0",), install=partial(install, FAST_CLIENTS), fast=True)
 def demo(run: Run) -> str:
-    expect(run.fast, "the demo needs --fast")
     topics = [Topic("events", "NORMAL"), REMINDERS, PAYMENTS, ORDERS]
     say(f"Starting RocketMQ {run.version} with two masters, two applications and an empty RaftMQ on three hosts")
     print("The applications use the Java clients 4.9.8 and 5.5.0. They keep sending and consuming plain, retried, delayed,\n"
@@ -46,9 +45,10 @@ def demo(run: Run) -> str:
     show(new, "check", "--from", old.address)
     say("Join RocketMQ's name servers")
     show(new, "start", "--from", old.address, "--route-refresh", f"{run.route_refresh_s}s")
-    say("Move the sends of one topic, and see what remains on RocketMQ")
-    show(new, "move", "--topic", REMINDERS.name, "--until", "switched")
+    say("See what is on RocketMQ")
     show(new, "status")
+    say("Move the sends of one topic; its delayed messages stay where they are until they are due")
+    show(new, "move", "--topic", REMINDERS.name, "--until", "switched")
     say("Move everything")
     show(new, "move", "--all")
     migration.expect_drained("move", topics)

@@ -13,6 +13,7 @@ from hosts import Server
 from load import Topic
 from moves import Migration
 from mqadmin import TIMEOUT_S, UNAVAILABLE, Invocation
+from raftmq import LOAD_BALANCER
 
 MASTER = "broker-a"
 EVENTS = Topic("events", "NORMAL", groups=[("java4", "broadcasting"), ("java5", "pop")])
@@ -101,20 +102,35 @@ class Kills(Migration):
         wait_until(f"`{name}` to succeed", repeated.has_succeeded, TIMEOUT_S)
         self.new.await_health()
 
+    def complete(self) -> str:
+        self.load.shorten_delays()
+        self.interrupt_and_repeat("finish")
+        self.old.stop_brokers()
+        self.change_addresses()
+        self.interrupt_and_repeat("leave")
+        self.expect_left()
+        return self.load.verify(kills=True)
+
 
 @case("kills", install=install)
 def kills(run: Run) -> str:
     migration = Kills(run, TOPICS)
-    new, load = migration.new, migration.load
     migration.interrupt_and_repeat("start")
     for number, stage in enumerate(STAGES[1:]):
         migration.kill_rocketmq(number % 2, lambda *options: [migration.spawn("move", [topic], *options) for topic in TOPICS])
         migration.advance(stage)
-    load.shorten_delays()
-    migration.kill_rocketmq(0, lambda *options: [new.spawn_migrate("finish", *options)])
-    migration.interrupt_and_repeat("finish")
-    migration.old.stop_brokers()
-    migration.change_addresses()
-    migration.interrupt_and_repeat("leave")
-    migration.expect_left()
-    return load.verify(kills=True)
+    migration.kill_rocketmq(0, lambda *options: [migration.new.spawn_migrate("finish", *options)])
+    return migration.complete()
+
+
+@case("kills-behind-load-balancer", install=install)
+def kills_behind_load_balancer(run: Run) -> str:
+    """Kill only mqadmin and the leader. RocketMQ's name servers must list nothing but the stable addresses."""
+    migration = Kills(run, TOPICS, init_options=["--load-balancer", LOAD_BALANCER])
+    migration.interrupt_and_repeat("start")
+    for stage in STAGES[1:]:
+        migration.advance(stage)
+        hosts = {address.partition(":")[0] for names in migration.old.name_clients() for name, broker in names.route(EVENTS.name).items()
+                 if name not in migration.old.masters for address in broker["brokerAddrs"].values()}
+        expect_equal("RaftMQ's hosts in RocketMQ's routes", hosts, {LOAD_BALANCER})
+    return migration.complete()

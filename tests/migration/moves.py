@@ -12,17 +12,17 @@ from rocketmq import RocketMQ
 
 
 def start_rocketmq(run: Run, acl: bool = False) -> RocketMQ:
-    return RocketMQ(run, acl=acl, settings={"transactionCheckInterval": 5000} if run.fast else {})
+    return RocketMQ(run, acl=acl, settings={"transactionCheckInterval": 5000, "registerNameServerPeriod": 10_000} if run.fast else {})
 
 
 class Migration:
     """Starts both clusters and the load."""
 
-    def __init__(self, run: Run, topics: Sequence[Topic], acl: bool = False) -> None:
+    def __init__(self, run: Run, topics: Sequence[Topic], acl: bool = False, init_options: Sequence[str] = ()) -> None:
         self.run = run
         self.old = start_rocketmq(run, acl)
         self.load = Load(run, self.old, topics)
-        self.new = RaftMQ(run, self.old)
+        self.new = RaftMQ(run, self.old, extra=init_options)
         self.load.await_traffic(topics, on_rocketmq=True)
 
     def spawn(self, command: str, topics: Sequence[Topic], *options: str) -> Invocation:
@@ -76,7 +76,9 @@ class Migration:
         clustering = [group for group in load.groups.values() if group.role != "broadcasting"]
         in_parallel(lambda group: group.add_member(address), clustering)
         for group in load.with_role("push", "orderly"):
-            wait_until(f"the members of {group.name} to share its queues", lambda group=group: self.shares_queues(group), interval_s=1)
+            # One key cannot keep two members busy.
+            if not group.topic.shared_key:
+                wait_until(f"the members of {group.name} to share its queues", lambda group=group: self.shares_queues(group), interval_s=1)
         self.run.log("stopping the clients on RocketMQ's address")
         in_parallel(Group.stop_oldest_member, load.groups.values())
         in_parallel(lambda group: group.add_member(address), load.with_role("broadcasting"))

@@ -7,17 +7,20 @@ from typing import Any
 from case import Run, wait_until
 from hosts import NETWORK, Server, create_host
 from mqadmin import Invocation, Mqadmin
-from remoting import Client
 from rocketmq import ADMIN, APPLICATION, RocketMQ
 
+from remoting import Client
+
 HOSTS = [f"{NETWORK}.{number}" for number in (1, 2, 3)]
+LOAD_BALANCER = f"{NETWORK}.4"
 
 
 class RaftMQ:
     """Starts the cluster that `migrate check` proposes, or the one that the arguments `init` describe, and waits for it."""
 
-    def __init__(self, run: Run, source: RocketMQ, *, init: Sequence[str] = (), extra: Sequence[str] = (), timers: str = "wan", users: bool = True) -> None:
-        self.run, self.source = run, source
+    def __init__(self, run: Run, source: RocketMQ, *, init: Sequence[str] = (), extra: Sequence[str] = (), timers: str = "wan", users: bool = True,
+                 broker_options: Sequence[str] = ()) -> None:
+        self.run, self.source, self.broker_options = run, source, broker_options
         self.directory = run.directory / f"raftmq-{len(list(run.directory.glob('raftmq-*'))) + 1}"
         self.directory.mkdir()
         self.files = self.directory / "init"
@@ -29,6 +32,8 @@ class RaftMQ:
         self.brokers: dict[str, Server] = {}
         for host in HOSTS:
             self.start_host(host)
+        if LOAD_BALANCER in extra:
+            self.start_load_balancer()
         self.mqadmin("host", "bootstrap", "--dir", self.files)
         self.mqadmin.environment |= dict(word.split("=", 1) for word in shlex.split((self.files / "admin.env").read_text(), comments=True) if "=" in word)
         self.mqadmin.options = ["-n", self.address]
@@ -40,8 +45,12 @@ class RaftMQ:
         settings = self.directory / "etc"
         prefix = create_host(self.run, host, {settings: self.files / "hosts" / host, self.directory / "var": self.directory / "data" / host})
         for role, port, servers in (("namesrv", 9876, self.name_servers), ("broker", 10911, self.brokers)):
-            command = [*prefix, self.run.binaries / f"mq{role}", "-c", settings / f"{role}.toml"]
+            command = [*prefix, self.run.binaries / f"mq{role}", "-c", settings / f"{role}.toml", *(self.broker_options if role == "broker" else ())]
             servers[host] = Server(self.run, f"{host}:{port}", command, self.directory / f"{role}-{host}")
+
+    def start_load_balancer(self) -> None:
+        script = 'nft -f "$0/haproxy.nft"; exec haproxy -db -f "$0/haproxy.cfg"'
+        Server(self.run, LOAD_BALANCER, [*create_host(self.run, LOAD_BALANCER, {}), "sh", "-ec", script, self.files], self.directory / "haproxy")
 
     def await_health(self) -> None:
         wait_until("RaftMQ to be healthy", lambda: self.mqadmin("status", status=None).status == 0, interval_s=1)
