@@ -75,6 +75,7 @@ impl BrokerGroup {
         let settings = self.settings();
         let limits = validate::TimeLimits {
             now,
+            received: request.received_ms,
             latest,
             check_after_ms: request.check_after_ms,
             last_first_check_ms: settings.limits.last_first_check_ms(),

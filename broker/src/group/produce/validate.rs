@@ -6,6 +6,7 @@ use mq_protocol::names::{Field, Invalid, Problem};
 use mq_protocol::topic_type;
 
 use crate::config::delay_levels;
+use crate::group::delay;
 use crate::model::{Error, ErrorCode, InvalidRequest, Message, MessageType as T, content_type, property};
 use crate::state::Topic;
 
@@ -72,6 +73,8 @@ pub(super) struct TimeLimits<'a> {
     /// The latest first check that leaves time for all others before the transaction expires.
     pub last_first_check_ms: u64,
     pub delay_levels: &'a str,
+    /// The leader's wall clock.
+    pub received: u64,
 }
 
 /// Returns when the message becomes visible. A delivery time in the past means now; one too far ahead is rejected.
@@ -88,7 +91,7 @@ pub(super) fn release(message: &Message, limits: &TimeLimits<'_>) -> Result<Rele
         let level = property(message, name::DELAY_LEVEL).and_then(|level| level.parse::<u64>().ok());
         let level = level.filter(|level| *level > 0 && delay_ms > 0);
         let delay_ms = level.map_or(delay_ms, |level| delay_levels::delay_ms(limits.delay_levels, level));
-        return match limits.now.saturating_add(delay_ms) {
+        return match delay::start(limits.now, limits.received).saturating_add(delay_ms) {
             _ if delay_ms == 0 => Ok(Release::AtOnce),
             due if due <= limits.latest => Ok(Release::Due(due)),
             _ => Err(Error::new(
@@ -120,6 +123,7 @@ mod tests {
     const HALF: (&str, &str) = (name::TRAN_MSG, "true");
     const LIMITS: TimeLimits<'static> = TimeLimits {
         now: 0,
+        received: 0,
         latest: u64::MAX,
         check_after_ms: 6_000,
         last_first_check_ms: 9_000_000,
@@ -138,6 +142,20 @@ mod tests {
         assert_eq!(release((name::DELAY_LEVEL, "2"), Some(0), None), Release::AtOnce, "a dead letter");
         assert_eq!(release(HALF, None, Some(7_200_000)), Release::Commit { check_after_ms: 7_200_000 });
         assert_eq!(release(HALF, None, Some(u64::MAX)), Release::Commit { check_after_ms: 9_000_000 });
+    }
+
+    #[test]
+    fn a_delay_counts_from_the_send_although_the_due_time_lags() {
+        let remoting = Some(crate::model::RemotingSend { delay_ms: Some(5_000), ..Default::default() });
+        let message = Message { remoting, ..message(T::Unspecified, &[]) };
+        let due =
+            |received| release(&message, &TimeLimits { now: 10_000, received, ..LIMITS }).expect("valid");
+        assert_eq!(due(10_040), Release::Due(15_040));
+        assert_eq!(
+            [0, 3_600_000].map(due),
+            [15_000, 15_500].map(Release::Due),
+            "the leader's clock is wrong"
+        );
     }
 
     fn message(declared: T, properties: &[(&str, &str)]) -> Message {
