@@ -41,15 +41,16 @@ class Case:
     body: Callable[[Run], str]
     versions: tuple[str, ...]
     install: Callable[[], object] | None
+    fast: bool | None
 
 
 CASES: dict[str, Case] = {}
 
 
-def case(name: str, versions: tuple[str, ...] = VERSIONS, install: Callable[[], object] | None = None):
-    """Register a function that returns its figures. `install` runs before the network is isolated."""
+def case(name: str, versions: tuple[str, ...] = VERSIONS, install: Callable[[], object] | None = None, fast: bool | None = None):
+    """Register a function that returns its figures. `install` runs before the network is isolated, and `fast` overrides --fast."""
     def register(body: Callable[[Run], str]) -> Callable[[Run], str]:
-        CASES[name] = Case(body, versions, install)
+        CASES[name] = Case(body, versions, install, fast)
         return body
 
     return register

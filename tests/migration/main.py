@@ -44,10 +44,11 @@ def parse_options() -> argparse.Namespace:
 def run_case(name: str, options: argparse.Namespace) -> bool:
     in_memory = "TMPDIR" not in os.environ and shutil.disk_usage("/dev/shm").free >= MEMORY_BYTES_MIN
     directory = Path(tempfile.mkdtemp(prefix=f"migration-{name}.", dir="/dev/shm" if in_memory else None))
+    fast = options.fast if CASES[name].fast is None else CASES[name].fast
     start, passed = time.monotonic(), False
     try:
         with ExitStack() as stack:
-            result = CASES[name].body(Run(options.binaries, directory, options.rocketmq, options.fast, stack))
+            result = CASES[name].body(Run(options.binaries, directory, options.rocketmq, fast, stack))
         for log in directory.glob("raftmq*/*.log"):
             expect(b"panicked at" not in log.read_bytes(), f"{log} reports a panic")
         passed = True

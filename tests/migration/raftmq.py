@@ -2,11 +2,13 @@
 
 import shlex
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from case import Run, wait_until
 from hosts import NETWORK, Server, create_host
 from mqadmin import Invocation, Mqadmin
+from processes import run as execute
 from rocketmq import ADMIN, APPLICATION, RocketMQ
 
 from remoting import Client
@@ -19,19 +21,21 @@ class RaftMQ:
     """Starts the cluster that `migrate check` proposes, or the one that the arguments `init` describe, and waits for it."""
 
     def __init__(self, run: Run, source: RocketMQ, *, init: Sequence[str] = (), extra: Sequence[str] = (), timers: str = "wan", users: bool = True,
-                 broker_options: Sequence[str] = ()) -> None:
+                 broker_options: Sequence[str] = (), backup: Path | None = None) -> None:
         self.run, self.source, self.broker_options = run, source, broker_options
         self.directory = run.directory / f"raftmq-{len(list(run.directory.glob('raftmq-*'))) + 1}"
         self.directory.mkdir()
         self.files = self.directory / "init"
-        self.address = ";".join(f"{host}:9876" for host in HOSTS)
+        # A restored broker group has one member.
+        hosts = HOSTS[:1] if backup else HOSTS
+        self.address = ";".join(f"{host}:9876" for host in hosts)
         self.mqadmin = Mqadmin(run, source)
         init = init or self.mqadmin.check("--hosts", ",".join(HOSTS))["init"][1:]
         self.mqadmin(*init, *extra, "--dir", self.files, "--config-dir", self.directory / "etc", "--data-dir", self.directory / "var", "--timers", timers)
         self.name_servers: dict[str, Server] = {}
         self.brokers: dict[str, Server] = {}
-        for host in HOSTS:
-            self.start_host(host)
+        for host in hosts:
+            self.start_host(host, backup)
         if LOAD_BALANCER in extra:
             self.start_load_balancer()
         self.mqadmin("host", "bootstrap", "--dir", self.files)
@@ -41,9 +45,11 @@ class RaftMQ:
         if source.acl and users:
             self.copy_users()
 
-    def start_host(self, host: str) -> None:
+    def start_host(self, host: str, backup: Path | None) -> None:
         settings = self.directory / "etc"
         prefix = create_host(self.run, host, {settings: self.files / "hosts" / host, self.directory / "var": self.directory / "data" / host})
+        if backup:
+            execute(*prefix, self.run.binaries / "mqbroker", "restore", "-c", settings / "broker.toml", "--from", backup)
         for role, port, servers in (("namesrv", 9876, self.name_servers), ("broker", 10911, self.brokers)):
             command = [*prefix, self.run.binaries / f"mq{role}", "-c", settings / f"{role}.toml", *(self.broker_options if role == "broker" else ())]
             servers[host] = Server(self.run, f"{host}:{port}", command, self.directory / f"{role}-{host}")

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
+from case import expect, wait_until
 from wire import BODY_LENGTH_AT, read_exactly
 
 Credentials = tuple[str, str]
@@ -21,7 +22,8 @@ TIMEOUT_S = 30
 VERSION_4_9_8 = 409
 RESPONSE_FLAG = 1
 PULL_HAS_SUBSCRIPTION = 4
-TOPIC_NOT_EXIST, PULL_NOT_FOUND, QUERY_NOT_FOUND = 17, 19, 22
+COMPRESSED, PREPARED, COMMIT, ROLLBACK = 1, 4, 8, 12
+TOPIC_NOT_EXIST, PULL_NOT_FOUND, PULL_RETRY_IMMEDIATELY = 17, 19, 20
 READ, WRITE = 4, 2
 
 
@@ -58,9 +60,9 @@ class Code(IntEnum):
 
 
 class Rejected(Exception):
-    def __init__(self, code: int, text: str) -> None:
-        super().__init__(text)
-        self.code = code
+    def __init__(self, request: str, response: dict[str, Any]) -> None:
+        super().__init__(f"{request}: response {response['code']} {response.get('remark')}")
+        self.code, self.fields = response["code"], response.get("extFields") or {}
 
 
 @dataclass
@@ -123,7 +125,7 @@ class Client:
             frame = read_exactly(self.socket, length - 4)
             response = json.loads(frame[:header_length])
         if response["code"] != 0:
-            raise Rejected(response["code"], f"request {code} {str(values)[:300]} to {self.address}: response {response['code']} {response.get('remark')}")
+            raise Rejected(f"request {code} {str(values)[:300]} to {self.address}", response)
         return response.get("extFields") or {}, frame[header_length:]
 
     def query(self, code: int, **fields: object) -> Any:
@@ -152,20 +154,38 @@ class Client:
                               properties="".join(f"{name}\x01{value}\x02" for name, value in texts.items()))
         return Message(topic, int(fields["queueOffset"]), int(fields["msgId"][-16:], 16), body, texts, system_flag)
 
+    def send_half(self, topic: str, body: bytes) -> Message:
+        return self.send(topic, body, system_flag=PREPARED, TRAN_MSG="true", PGROUP="driver")
+
+    def end_transaction(self, half: Message, outcome: int) -> None:
+        self.call(Code.END_TRANSACTION, topic=half.topic, producerGroup="driver", tranStateTableOffset=half.queue_offset, commitLogOffset=half.log_offset,
+                  commitOrRollback=outcome, fromTransactionCheck="false", msgId=half.id)
+
     def send_back(self, group: str, message: Message, delay_level: int) -> None:
         """Ask for a retry. The level -1 makes the message a dead letter."""
         self.call(Code.SEND_BACK, group=group, offset=message.log_offset, delayLevel=delay_level, originMsgId=message.id,
                   originTopic=message.topic, unitMode="false", maxReconsumeTimes=16)
 
-    def pull(self, group: str, topic: str, queue: int, offset: int) -> list[Message]:
-        try:
-            return list(decode(self.call(Code.PULL, consumerGroup=group, topic=topic, queueId=queue, queueOffset=offset, maxMsgNums=32,
-                                         sysFlag=PULL_HAS_SUBSCRIPTION, commitOffset=0, suspendTimeoutMillis=0, subscription="*", subVersion=0,
-                                         expressionType="TAG")[1]))
-        except Rejected as error:
-            if error.code != PULL_NOT_FOUND:
-                raise
-            return []
+    def read_queue(self, group: str, topic: str, queue: int, offset: int = 0) -> Iterator[Message]:
+        """Yield what the group gets from an offset to the queue's present end."""
+        end = self.max_offset(topic, queue)
+        while offset < end:
+            try:
+                fields, records = self.call(Code.PULL, consumerGroup=group, topic=topic, queueId=queue, queueOffset=offset, maxMsgNums=32,
+                                            sysFlag=PULL_HAS_SUBSCRIPTION, commitOffset=0, suspendTimeoutMillis=0, subscription="*", subVersion=0,
+                                            expressionType="TAG")
+            except Rejected as error:
+                if error.code not in (PULL_NOT_FOUND, PULL_RETRY_IMMEDIATELY):
+                    raise
+                fields, records = error.fields, b""
+            expect(int(fields["nextBeginOffset"]) > offset, f"a pull of {topic} at {self.address} stays at offset {offset} of {end}")
+            offset = int(fields["nextBeginOffset"])
+            yield from decode(records)
+
+    def await_message(self, group: str, topic: str, offset: int = 0) -> Message:
+        """Return a message of queue 0 once it is there."""
+        wait_until(f"message {offset} of {topic} at {self.address}", lambda: self.max_offset(topic) > offset)
+        return next(self.read_queue(group, topic, 0, offset))
 
     def max_offset(self, topic: str, queue: int = 0) -> int:
         return int(self.call(Code.MAX_OFFSET, topic=topic, queueId=queue)[0]["offset"])
@@ -173,10 +193,11 @@ class Client:
     def commit(self, group: str, topic: str, queue: int, offset: int) -> None:
         self.call(Code.UPDATE_OFFSET, consumerGroup=group, topic=topic, queueId=queue, commitOffset=offset)
 
-    def heartbeat(self, group: str, topic: str, model: str = "CLUSTERING") -> None:
+    def heartbeat(self, group: str, topic: str, model: str = "CLUSTERING", **subscription: object) -> None:
         """Register this connection as a push consumer."""
         topics = [topic, f"%RETRY%{group}"] if model == "CLUSTERING" else [topic]
-        subscriptions = [{"topic": name, "subString": "*", "expressionType": "TAG", "subVersion": 1, "tagsSet": [], "codeSet": []} for name in topics]
+        subscriptions = [{"topic": name, "subString": "*", "expressionType": "TAG", "subVersion": 1, "tagsSet": [], "codeSet": []} | subscription
+                         for name in topics]
         consumer = {"groupName": group, "consumeType": "CONSUME_PASSIVELY", "messageModel": model, "consumeFromWhere": "CONSUME_FROM_LAST_OFFSET",
                     "subscriptionDataSet": subscriptions, "unitMode": False}
         self.call(Code.HEARTBEAT, {"clientID": f"driver@{group}", "consumerDataSet": [consumer], "producerDataSet": []})

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 import installation
 from case import Run, wait_until
 from hosts import LOCAL, Server
+
 from remoting import READ, WRITE, Client, Code
 
 CLUSTER = "DefaultCluster"
@@ -18,6 +19,8 @@ BROKER_SETTINGS = {
     "mappedFileSizeCommitLog": 64 << 20, "mappedFileSizeConsumeQueue": 200_000, "maxHashSlotNum": 50_000, "maxIndexNum": 400_000,
     # Tolerance of a busy machine.
     "brokerFastFailureEnable": "false", "osPageCacheBusyTimeOutMills": 60_000,
+    # Each flush compares the whole timer wheel, which is most of the CPU time of an idle broker.
+    "timerFlushIntervalMs": 5000,
 }
 AUTH_SETTINGS = {
     "authenticationEnabled": "true",
@@ -47,7 +50,7 @@ class RocketMQ:
     """Starts name servers and masters, and waits for them. With `acl`, it has the users ADMIN and APPLICATION."""
 
     def __init__(self, run: Run, *, acl: bool = False, masters: Sequence[str] = ("broker-a", "broker-b"), name_servers: int = 2,
-                 settings: Mapping[str, object] | None = None) -> None:
+                 settings: Mapping[str, object] | None = None, broker_jvm: Sequence[str] = ()) -> None:
         self.run, self.acl = run, acl
         self.is_version_5 = run.version.startswith("5.")
         self.credentials = ADMIN if acl else None
@@ -60,7 +63,7 @@ class RocketMQ:
         if acl:
             self.settings |= AUTH_SETTINGS if self.is_version_5 else {"aclEnable": "true"}
         self.next_port = 20911
-        self.masters = {name: self.launch_broker(name) for name in masters}
+        self.masters = {name: self.launch_broker(name, broker_jvm) for name in masters}
         for server in self.masters.values():
             server.await_ready()
         self.await_registration()
@@ -127,6 +130,12 @@ class RocketMQ:
         for master, count in counts.items():
             self.client(master).call(Code.UPDATE_TOPIC, topic=topic, **defaults | {"readQueueNums": count, "writeQueueNums": count} | fields)
         wait_until(f"the route of {topic}", lambda: all(counts.keys() <= names.route(topic).keys() for names in self.name_clients()))
+
+    def delete_topic(self, topic: str) -> None:
+        for client in self.clients():
+            client.call(Code.DELETE_TOPIC, topic=topic)
+        for client in self.name_clients():
+            client.call(Code.DELETE_ROUTE, topic=topic)
 
     def create_group(self, group: str, **settings: object) -> None:
         for client in self.clients():
