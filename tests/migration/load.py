@@ -16,7 +16,7 @@ from history import MILLISECOND, Delivery, History, Send
 from rocketmq import APPLICATION, RocketMQ
 
 T = TypeVar("T")
-SEND_INTERVAL_S = 0.5
+SEND_INTERVAL_S = 1
 KEYS = 3
 LEVEL_SECONDS = {1: 1, 3: 10, 6: 120}
 PROBE = "probe,none,0"
