@@ -8,7 +8,7 @@ from dataclasses import replace
 from case import Run, case, expect, expect_equal, wait_until
 from hosts import LOCAL
 from installation import ROOT
-from mqadmin import REJECTED, UNAVAILABLE, Invocation, Mqadmin
+from mqadmin import INVALID_USAGE, REJECTED, UNAVAILABLE, Invocation, Mqadmin
 from raftmq import HOSTS, RaftMQ
 from rocketmq import ADMIN, APPLICATION, CLUSTER, RocketMQ
 
@@ -105,10 +105,14 @@ def reject_class_filter(old: RocketMQ, new: RaftMQ) -> str:
 
 
 def reject_addresses(old: RocketMQ, new: RaftMQ) -> Iterator[str]:
-    for code, address in (("name-servers", old.name_servers[0].address), ("not-rocketmq", new.address)):
-        expect_finding(new.mqadmin("--json", "migrate", "check", "--from", address, status=REJECTED).lines[-1], "error", code, "")
-        new.mqadmin("migrate", "start", "--from", address, "--within", "10s", status=REJECTED)
-        yield code
+    partial = ("--from", old.name_servers[0].address)
+    expect_finding(new.mqadmin("--json", "migrate", "check", *partial, status=REJECTED).lines[-1], "error", "name-servers", old.name_servers[1].address)
+    new.mqadmin("migrate", "start", *partial, status=REJECTED)
+    yield "name-servers"
+    for command in ("check", "start"):
+        error = new.mqadmin("migrate", command, "--from", new.address, status=INVALID_USAGE).stderr
+        expect("belongs to RaftMQ" in error, f"{command} does not recognize RaftMQ in --from: {error}")
+    yield "not RocketMQ"
 
 
 def reject_outages(old: RocketMQ, new: RaftMQ) -> Iterator[str]:

@@ -138,8 +138,8 @@ def dead_letters(run: Run) -> str:
 
     # The offsets of a deleted dead-letter topic start at 0 again.
     old.delete_topic("%DLQ%shipping")
-    letters["shipping"].append(letters["billing"][5])
-    old.client().send_back("shipping", letters["shipping"][-1], DEAD)
+    old.create_topic("%DLQ%shipping", 1, None)
+    letters["shipping"].append(old.client().send("%DLQ%shipping", b"late", RETRY_TOPIC="orders"))
     new.migrate("finish")
     expect_equal("the pending letters after another finish", [len(listed(new, group)) for group in GROUPS], [0, len(letters["shipping"])])
     receive = ("--json", "receive", "--topic", "orders", "--group", "shipping", "--wait", "10s")

@@ -2,7 +2,7 @@
 
 import time
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http.client import HTTPConnection
 
 from case import DEADLINE_S, Run, case, expect, expect_equal, wait_until
@@ -10,14 +10,15 @@ from mqadmin import UNAVAILABLE, Invocation
 from raftmq import HOSTS, RaftMQ
 from rocketmq import RocketMQ
 
-from remoting import COMMIT, READ, ROLLBACK, WRITE, Client, Message
+from remoting import READ, ROLLBACK, WRITE, Client, Code, Message
 
 MASTER, GROUP, TOPIC = "broker-b", "billing", "orders"
 # Enough for a command to succeed if it overlooks the message.
 WITHIN = ("--within", "12s")
 DELAY_S = 30
 # No producer answers the checks, so RocketMQ must not give up.
-TRANSACTION_CHECKS = {"transactionCheckInterval": 2000, "transactionTimeOut": 1000, "transactionCheckMax": 10_000}
+TRANSACTION_CHECKS = {"transactionCheckInterval": 2000, "transactionTimeOut": 1000, "transactionCheckMax": 10_000, "transactionOpBatchInterval": 200}
+HALVES = "RMQ_SYS_TRANS_HALF_TOPIC"
 
 
 def causes(report: dict) -> list[dict]:
@@ -79,15 +80,21 @@ class Drained:
         self.consume()
 
     def half_message(self) -> None:
-        self.master.end_transaction(self.master.send_half(TOPIC, b"rolled back"), ROLLBACK)
-        half = self.master.send_half(TOPIC, b"open")
+        self.master.send_half(TOPIC, b"open")
         self.expect_refusal("transactions", topic=TOPIC)
+        answered = 0
+
         # Each check appends a copy, and only the outcome of the latest copy ends the checks.
-        halves = "RMQ_SYS_TRANS_HALF_TOPIC"
-        latest = self.master.await_message(GROUP, halves, self.master.max_offset(halves))
-        expect_equal("the checked message", latest.id, half.id)
-        self.master.end_transaction(latest, COMMIT)
-        self.consume()
+        def roll_back_new_copies() -> bool:
+            nonlocal answered
+            copies = list(self.master.read_queue(GROUP, HALVES, 0, answered))
+            answered += len(copies)
+            for copy in copies:
+                self.master.end_transaction(replace(copy, topic=TOPIC), ROLLBACK)
+            checked = self.master.query(Code.ALL_OFFSETS)["offsetTable"].get(f"{HALVES}@CID_RMQ_SYS_TRANS", {}).get("0")
+            return checked == self.master.max_offset(HALVES)
+
+        wait_until("RocketMQ to stop checking the transaction", roll_back_new_copies)
 
     def retry(self) -> None:
         self.master.send_back(GROUP, self.master.await_message(GROUP, TOPIC), 1)
@@ -111,7 +118,7 @@ class Drained:
             return finish.status is not None
 
         wait_until("finish to exit", send_and_consume)
-        self.expect_refusal("late-sends", finish, topic=TOPIC)
+        self.expect_refusal("late-sends", finish, topic=TOPIC, broker=None)
 
     def stopped_master(self) -> None:
         self.new.source.masters[MASTER].stop()
