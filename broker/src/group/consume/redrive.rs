@@ -12,6 +12,8 @@ use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
 use mq_protocol::message::tag::addressed;
 use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
+use mq_protocol::placement::queue_of_message_group;
+use mq_protocol::plan::is_derived;
 use mq_protocol::topic_type::takes_fifo;
 use mq_store::item::EncodedItem;
 use mq_store::{QueueId, Term, Unit};
@@ -105,7 +107,7 @@ impl DeadLetterQueue {
             store_time: stored.store_time,
             redriven: self.view.shared().redriven.read().contains(self.id, offset),
         };
-        let queue = match self.destination(stored, &record, &info.message_group)? {
+        let queue = match self.destination(stored, &record, &info)? {
             Ok(queue) => queue,
             Err(reason) => return Ok(Letter { info, pointer: Err(reason) }),
         };
@@ -135,7 +137,7 @@ impl DeadLetterQueue {
         &self,
         stored: &StoredMessage,
         record: &Record<'_>,
-        message_group: &str,
+        info: &DeadLetterInfo,
     ) -> Result<Result<QueueId, String>, BrokerError> {
         let records = &self.view.shared().records;
         let item = records.read(stored.physical_offset)?.filter(|item| item.kind == command::POINTER);
@@ -154,9 +156,9 @@ impl DeadLetterQueue {
             }
         };
         let Some(topic) = topic else { return Ok(Err(TOPIC_DELETED.to_owned())) };
-        // A remoting consumer that did not send the message back has stored a copy of it as the letter.
+        // The letter is a copy, stored by a remoting consumer that did not send the message back, or by a migration.
         if delivered_from.is_none() && topic.id == self.topic.id {
-            return Ok(self.retry_queue());
+            return Ok(self.retry_queue().or_else(|reason| self.origin_queue(info).unwrap_or(Err(reason))));
         }
         if topic.name.starts_with(DEAD_LETTER_PREFIX) {
             return Ok(Err(format!("it failed in the dead-letter topic {:?}", topic.name)));
@@ -168,7 +170,7 @@ impl DeadLetterQueue {
         if delivered_from.is_none() && self.view.shared().deliveries.lock().progress(&key).is_none() {
             return Ok(self.retry_queue());
         }
-        Ok(self.check_owner(&topic, message_group).map(|()| queue))
+        Ok(self.check_owner(&topic, &info.message_group).map(|()| queue))
     }
 
     fn retry_queue(&self) -> Result<QueueId, String> {
@@ -177,6 +179,20 @@ impl DeadLetterQueue {
         topic
             .map(|topic| QueueId::new(topic.id, topic.incarnation, 0))
             .ok_or_else(|| format!("the retry topic {name:?} does not exist; start a consumer of the group"))
+    }
+
+    /// Returns a queue of the topic that a letter names, if the group subscribes to it. A gRPC group has no retry topic.
+    fn origin_queue(&self, info: &DeadLetterInfo) -> Option<Result<QueueId, String>> {
+        let topic = self
+            .view
+            .topic(&self.consumer.namespace, &info.topic)
+            .filter(|topic| !is_derived(&topic.name))?;
+        self.view.subscription(&self.consumer, &topic).filter(|state| !state.ended)?;
+        let queue = queue_of_message_group(&info.message_group, topic.write_queue_count());
+        Some(
+            self.check_owner(&topic, &info.message_group)
+                .map(|()| QueueId::new(topic.id, topic.incarnation, queue)),
+        )
     }
 
     /// Fails if another broker group has, or may be about to get, the message group. Both would deliver from it at once.

@@ -47,7 +47,7 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         div.notices {
             p.notice.plain {
                 "Registered at " (source.name_servers.join(", ")) ". "
-                @if source.finished { "Finished: stop RocketMQ's brokers, change the applications' address, then run " code { "mqadmin migrate leave" } "." }
+                @if source.finished { "Finished. Once RocketMQ's brokers have stopped and all applications have their new address, run " code { "mqadmin migrate leave" } "." }
                 @else { "To measure again, run " code { "mqadmin migrate status" } "." }
             }
         }

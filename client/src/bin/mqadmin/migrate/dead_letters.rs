@@ -19,7 +19,7 @@ use mq_remoting::{Frame, request};
 
 use super::context::{Context, View, name};
 use super::pending::origin_of;
-use super::rocketmq::Master;
+use super::rocketmq::{Master, PULL_BATCH};
 use super::store::repeatable;
 use crate::error::{CliError, CliResult};
 use crate::metadata::is_system_group;
@@ -163,6 +163,23 @@ impl Queue<'_> {
         Ok(Letter { id, offset: record.queue_offset, original, origin, send })
     }
 
+    async fn is_copied(&self, cx: &Context<'_>, group: &str, letter: &Letter) -> CliResult<bool> {
+        let (group, topic, by) =
+            (group.to_owned(), self.topic.to_owned(), Some(By::MessageId(letter.id.clone())));
+        let copies = match cx
+            .admin
+            .find_messages(FindMessagesRequest { group, topic, by, ..Default::default() })
+            .await
+        {
+            Err(AdminError::NotFound(_)) => Vec::new(),
+            found => found?.messages,
+        };
+        Ok(copies
+            .iter()
+            .flat_map(|found| &found.record)
+            .any(|copy| copy.properties.get(ORIGINAL) == Some(&letter.original)))
+    }
+
     /// Stores a letter where its topic is, which a redrive needs, unless it is there already.
     async fn send(&self, cx: &Context<'_>, view: &View, letter: Letter) -> CliResult {
         let holders = view
@@ -172,23 +189,10 @@ impl Queue<'_> {
             .map(|(group, _)| group.to_owned());
         let group = holders.chain(view.new.inventory.open_to_topics(&Scope::Default)).next();
         let group = group.ok_or_else(|| CliError::unavailable("no broker group takes sends"))?;
-        let by = Some(By::MessageId(letter.id));
-        let query = FindMessagesRequest {
-            group: group.clone(),
-            topic: self.topic.to_owned(),
-            by,
-            max: 64,
-            ..Default::default()
-        };
-        let copies = match cx.admin.find_messages(query).await {
-            Err(AdminError::NotFound(_)) => Vec::new(),
-            found => found?.messages,
-        };
-        if copies
-            .iter()
-            .flat_map(|found| &found.record)
-            .all(|copy| copy.properties.get(ORIGINAL) != Some(&letter.original))
-        {
+        // Only the batch after the stored offset can have been interrupted.
+        let is_new =
+            letter.offset >= self.offsets.start + PULL_BATCH || !self.is_copied(cx, &group, &letter).await?;
+        if is_new {
             let sent = cx.broker_group(view, &group)?.call(letter.send).await;
             let (key, next) = (&self.key, letter.offset + 1);
             let remedy = format!(

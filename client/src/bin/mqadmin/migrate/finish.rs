@@ -43,7 +43,8 @@ pub(super) async fn run(options: &GlobalOptions, change: &Change) -> CliResult {
     round::repeat(cx, ("finishing", change.within), round).await?;
     if !cx.dry_run {
         output::note(
-            "finished; next: stop RocketMQ's brokers, change the applications' address, then run `mqadmin migrate leave`",
+            "finished; next: give gRPC clients their new address, stop RocketMQ's brokers, \
+             give the other applications theirs, then run `mqadmin migrate leave`",
         );
     }
     Ok(())

@@ -70,13 +70,11 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
         if view.unknown().is_empty() {
             catalog::adopt(cx, view).await?;
         }
-        if other.is_empty() {
-            cx.step(&groups, format!("registered at {name_servers}"));
+        if !other.is_empty() {
+            return Ok((Verdict::Waiting, Report { other, ..Report::new(&view.store) }));
         }
-        Ok((
-            if other.is_empty() { Verdict::Done } else { Verdict::Waiting },
-            Report { other, ..Report::new(&view.store) },
-        ))
+        cx.step(&groups, format!("registered at {name_servers}"));
+        Ok((Verdict::Done, round::assess(cx, view, &round::all_topics(view)).await?))
     };
     round::repeat(cx, ("registering", change.within), round).await
 }

@@ -167,7 +167,7 @@ impl Request<'_> {
             state.pause |= *pause && state.ordered;
             state.abandoned.extend(abandon.iter().cloned());
             if state.ordered && (state.stage <= Stage::Reading || turns_while_closing) {
-                limit_masters(view, topic, state, had_moved).await?;
+                limit_masters(view, topic, state, had_moved)?;
             }
         }
         if *pause && topics.values().all(|state| !state.ordered) {
@@ -228,17 +228,14 @@ impl Request<'_> {
 
 /// Handles name servers that change the masters of an ordered topic only one after another. Producers that find no queue
 /// ask for the route at every send, so some would see the first master alone.
-async fn limit_masters(view: &View, topic: &str, state: &mut Move, is_returning: bool) -> CliResult {
+fn limit_masters(view: &View, topic: &str, state: &mut Move, is_returning: bool) -> CliResult {
     let writable = routes::writable(&view.old, topic, state);
-    if writable.len() < 2
-        || state.only_master.is_some()
-        || routes::can_change_atomically(&view.old, topic).await?
-    {
+    if writable.len() < 2 || state.only_master.is_some() || view.old.has_atomic_routes {
         return Ok(());
     }
     if state.stage > Stage::Reading {
         return Err(CliError::rejected(format!(
-            "topic {topic}: RocketMQ 4's name servers cannot reopen its masters at once; complete the current move first"
+            "topic {topic}: name servers before RocketMQ 5.1.4 cannot reopen its masters at once; complete the current move first"
         )));
     }
     let consequence = match writable.into_iter().max().filter(|_| is_returning) {
@@ -247,7 +244,7 @@ async fn limit_masters(view: &View, topic: &str, state: &mut Move, is_returning:
             .to_owned(),
     };
     output::warning(format!(
-        "topic {topic}: RocketMQ 4's name servers change one master at a time, so {consequence}"
+        "topic {topic}: name servers before RocketMQ 5.1.4 change one master at a time, so {consequence}"
     ));
     Ok(())
 }

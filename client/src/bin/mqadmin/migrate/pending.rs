@@ -203,7 +203,7 @@ impl Tally<'_> {
         let (pops, timers) =
             waiting_timers(entries, enqueued, delivered).into_iter().partition(|entry| entry.group.is_some());
         self.add(Kind::Timers, (timers, unexamined), "not due");
-        self.add(Kind::Retries, (pops, 0), "POP deliveries that are invisible");
+        self.add(Kind::Retries, (pops, 0), "popped and invisible");
         Ok(())
     }
 
@@ -270,7 +270,7 @@ pub(super) async fn count(
         let found = tally
             .scan(topic, queue, master.committed(REVIVE_GROUP, topic, queue).map_or(0, |last| last + 1))
             .await?;
-        tally.add(Kind::Retries, found, "POP deliveries that the broker has not settled");
+        tally.add(Kind::Retries, found, "popped and not settled by the broker");
     }
     for (topic, queue) in queues(RETRY_PREFIX) {
         tally.retries(old, topic, queue).await?;

@@ -152,7 +152,7 @@ impl Server {
         (frame.code != absent).then(|| self.parse(&frame)).transpose()
     }
 
-    fn parse<T: DeserializeOwned>(&self, frame: &Frame) -> CliResult<T> {
+    pub(super) fn parse<T: DeserializeOwned>(&self, frame: &Frame) -> CliResult<T> {
         fastjson::parse(&String::from_utf8_lossy(&frame.body))
             .map_err(|error| CliError::failed(self.unavailable(error)))
     }

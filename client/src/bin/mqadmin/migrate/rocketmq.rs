@@ -18,15 +18,19 @@ use super::remote::{Pool, Server};
 use crate::error::{CliError, CliResult};
 use crate::metadata::{expand_references, is_system_group, is_system_topic};
 
+/// Older name servers ignore `REGISTER_TOPIC_IN_NAMESRV` for an existing topic, and those of RocketMQ 4 do not even respond.
+const V5_1_4: i32 = 441;
 /// Exists on every broker, so a pull creates no group.
 const READER_GROUP: &str = "TOOLS_CONSUMER";
 /// A pull with this flag carries its subscription, and commits no offset.
 const PULL_WITH_SUBSCRIPTION: u32 = 4;
-const PULL_BATCH: u32 = 32;
+pub(super) const PULL_BATCH: u64 = 32;
 
 pub(super) struct RocketMq {
     /// Those that responded, with the brokers that they list.
     pub name_servers: Vec<(Server, ClusterInfo)>,
+    /// Whether they can all change the permissions of several masters in one step.
+    pub has_atomic_routes: bool,
     pub masters: Vec<Master>,
     /// The brokers that have no master in any name server.
     pub without_master: Vec<String>,
@@ -84,17 +88,22 @@ impl RocketMq {
     pub(super) async fn read(pools: &Pools, source: &Source) -> CliResult<Self> {
         let mut found = Self {
             name_servers: Vec::new(),
+            has_atomic_routes: true,
             masters: Vec::new(),
             without_master: Vec::new(),
             failures: Vec::new(),
         };
         let listings = source.name_servers.iter().map(async |address| {
             let server = pools.name_servers.server("name server", address);
-            server.query(Frame::request(request::GET_BROKER_CLUSTER_INFO)).await.map(|info| (server, info))
+            let frame = server.call(Frame::request(request::GET_BROKER_CLUSTER_INFO)).await?;
+            server.parse(&frame).map(|info| ((server, info), frame.version))
         });
         for listing in join_all(listings).await {
             match listing {
-                Ok(listing) => found.name_servers.push(listing),
+                Ok((listing, version)) => {
+                    found.name_servers.push(listing);
+                    found.has_atomic_routes &= version >= V5_1_4;
+                }
                 Err(error) => found.failures.push((None, error)),
             }
         }
@@ -179,6 +188,15 @@ impl RocketMq {
 
 impl Master {
     async fn read(name: &str, cluster: &str, server: Server) -> CliResult<Self> {
+        let text = server.call(Frame::request(request::GET_BROKER_CONFIG)).await?.body;
+        let setting =
+            |line: &str| line.split_once('=').map(|(key, value)| (key.to_owned(), value.trim().to_owned()));
+        let settings: BTreeMap<_, _> = String::from_utf8_lossy(&text).lines().filter_map(setting).collect();
+        if settings.keys().any(|key| key.starts_with("raftmq.")) {
+            return Err(CliError::usage(
+                server.unavailable("it belongs to RaftMQ; name RocketMQ with --from, and RaftMQ with -n"),
+            ));
+        }
         let table = async |code| {
             expand_references(&server.query(Frame::request(code)).await?)
                 .map_err(|error| server.unavailable(error))
@@ -186,16 +204,14 @@ impl Master {
         let mut offsets = table(request::GET_ALL_CONSUMER_OFFSET).await?;
         let mut topics = table(request::GET_ALL_TOPIC_CONFIG).await?;
         let mut groups = table(request::GET_ALL_SUBSCRIPTIONGROUP_CONFIG).await?;
-        let settings = server.call(Frame::request(request::GET_BROKER_CONFIG)).await?.body;
-        let setting =
-            |line: &str| line.split_once('=').map(|(key, value)| (key.to_owned(), value.trim().to_owned()));
+
         let take = |table: &mut Value, key| table.get_mut(key).map(Value::take).unwrap_or_default();
         let invalid = |error| CliError::failed(server.unavailable(format!("unexpected metadata: {error}")));
         let mappings = take(&mut topics, "topicQueueMappingDetailMap");
         Ok(Self {
             name: name.to_owned(),
             cluster: cluster.to_owned(),
-            settings: String::from_utf8_lossy(&settings).lines().filter_map(setting).collect(),
+            settings,
             topics: serde_json::from_value(take(&mut topics, "topicConfigTable")).map_err(invalid)?,
             static_topics: mappings.as_object().into_iter().flat_map(Map::keys).cloned().collect(),
             groups: serde_json::from_value(take(&mut groups, "subscriptionGroupTable")).map_err(invalid)?,

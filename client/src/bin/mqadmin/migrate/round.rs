@@ -12,9 +12,12 @@ use super::stages::{self, Observation, Times};
 use super::store::Store;
 use super::{backlog, catalog, consumers, dead_letters, routes};
 use crate::error::{CliError, CliResult};
+use crate::output;
 use crate::progress::Progress;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The brokers of a large cluster rest for as long as a round took, up to this.
+const INTERVAL_MAX: Duration = Duration::from_secs(5);
 const URGENT_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a waiting command prints and stores what remains.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
@@ -42,7 +45,7 @@ pub(super) async fn repeat(
     let (start, progress) = (Instant::now(), Progress::start(label));
     let (mut printed, mut report) = (start, Report::new(&Store::started(&cx.admin).await?));
     loop {
-        let mut verdict = Verdict::Waiting;
+        let (mut verdict, began) = (Verdict::Waiting, Instant::now());
         match async { round(&mut cx.view().await?).await }.await {
             Ok(outcome) => (verdict, report) = outcome,
             Err(error) if error.may_pass() => {
@@ -63,6 +66,11 @@ pub(super) async fn repeat(
             || start.elapsed() >= within + overtime
         {
             report.publish(cx).await?;
+            if verdict == Verdict::Done && report.states().any(|state| state.held) {
+                output::warning(
+                    "the held topics deliver no new messages until their move runs without --until",
+                );
+            }
             return if verdict == Verdict::Done { Ok(()) } else { Err(report.failure()) };
         }
         progress.set_detail(report.summary());
@@ -71,7 +79,12 @@ pub(super) async fn repeat(
             let _ = report.publish(cx).await;
             printed = Instant::now();
         }
-        tokio::time::sleep(if verdict == Verdict::Changing { URGENT_INTERVAL } else { INTERVAL }).await;
+        let interval = match verdict {
+            Verdict::Changing => URGENT_INTERVAL,
+            _ if is_closed => INTERVAL,
+            _ => began.elapsed().clamp(INTERVAL, INTERVAL_MAX),
+        };
+        tokio::time::sleep(interval).await;
     }
 }
 
@@ -121,7 +134,6 @@ async fn observe(
         )
     };
     let mut consumers = consumers::missing(cx, view, &those(&|state| state.stage <= Stage::Reading)).await?;
-
     let mut backlogs =
         backlog::measure(cx, view, &those(&|state| in_full || stages::needs_backlog(state))).await?;
     let mut observations = Vec::new();

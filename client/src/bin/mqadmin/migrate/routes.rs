@@ -29,19 +29,11 @@ fn wanted<'a>(old: &'a RocketMq, topic: &'a str, state: &Move) -> Vec<(&'a Maste
         .collect()
 }
 
-/// Changes the permissions of several masters in one step of each name server. Returns `false` if one is too old for that.
-async fn publish(old: &RocketMq, topic: &str, route: &Route) -> CliResult<bool> {
+/// Changes the permissions of several masters in one step of each name server.
+async fn publish(old: &RocketMq, topic: &str, route: &Route) -> CliResult {
     let request = Frame::request(request::REGISTER_TOPIC_IN_NAMESRV).with("topic", topic).with_json(route);
-    let expected = [response::REQUEST_CODE_NOT_SUPPORTED];
-    let responses =
-        join_all(old.name_servers.iter().map(|(server, _)| server.exchange(request.clone(), &expected)))
-            .await;
-    responses.into_iter().try_fold(true, |all, frame| Ok(frame?.code == response::SUCCESS && all))
-}
-
-/// Returns whether the name servers can open or close several masters at once. An empty route changes nothing.
-pub(super) async fn can_change_atomically(old: &RocketMq, topic: &str) -> CliResult<bool> {
-    publish(old, topic, &Route::default()).await
+    let responses = join_all(old.name_servers.iter().map(|(server, _)| server.call(request.clone()))).await;
+    responses.into_iter().try_for_each(|response| response.map(drop))
 }
 
 /// Changes the permissions on RocketMQ that differ from the stage. With `renew`, all masters register theirs again.
@@ -49,7 +41,7 @@ pub(super) async fn enforce_on_rocketmq(old: &RocketMq, topic: &str, state: &Mov
     let wanted = wanted(old, topic, state);
     let changes = wanted.iter().any(|(_, copy, permission)| copy.perm != *permission);
     // A producer that saw only some of the masters would send its keys to other queues.
-    if changes && state.ordered || renew {
+    if old.has_atomic_routes && (changes && state.ordered || renew) {
         let queues = wanted.iter().map(|&(master, copy, perm)| QueueData {
             broker_name: master.name.clone(),
             read_queue_nums: copy.read_queue_nums,

@@ -113,7 +113,10 @@ fn growth(state: &mut Move, backlog: &Backlog, times: Times) -> Option<Remainder
     let unchanged = state.mark.filter(|mark| mark.end == backlog.end);
     let mark = *state.mark.insert(unchanged.unwrap_or(Mark { end: backlog.end, at: times.observed }));
     let left = times.left(mark.at, 1)?;
-    Some(Remainder::new(Kind::LateSends, format!("the old queues must not grow for {left} s more")))
+    Some(Remainder::new(
+        Kind::LateSends,
+        format!("a running move must see the old queues unchanged for {left} s more"),
+    ))
 }
 
 /// Returns the state that moves a topic in `direction` from the routes that it has now.

@@ -40,14 +40,7 @@ impl Findings {
     pub(super) fn features(&mut self, old: &RocketMq) {
         for master in &old.masters {
             let subject = &master.name;
-            if master.setting("raftmq.cluster").is_some() {
-                self.error(
-                    "not-rocketmq",
-                    subject,
-                    "it is a broker group of RaftMQ",
-                    "name RocketMQ with --from, and RaftMQ with -n",
-                );
-            }
+
             if master.is_enabled("enableLmq") {
                 let remedy = "move their applications to ordinary topics, and set enableLmq=false";
                 self.error("lmq", subject, "light message queues are not supported", remedy);
