@@ -20,6 +20,8 @@ def create_network() -> None:
     # By default a bridge takes the lowest MAC address of its ports, which changes when one is removed.
     execute("sh", "-ec", f"""ip link set lo up; ip link add name lan address 02:00:00:00:00:10 type bridge
                              ip address add {LOCAL}/24 dev lan; ip link set lan up""")
+    # A bridge without ports has no carrier. Java 5 would then put 127.0.0.1 in its client id, which names a broadcasting consumer's offset file.
+    execute("sh", "-ec", "ip link add name idle type veth peer name idle-peer; ip link set idle master lan up; ip link set idle-peer up")
 
 
 def create_host(run: Run, address: str, mounts: dict[Path, Path]) -> list[str]:
