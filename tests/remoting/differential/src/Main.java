@@ -44,7 +44,7 @@ final class Main {
         for (int seed : seeds) {
             comparison.compare(seed, expected.getOrDefault(seed, List.of()), actual.get(seed), !only.isEmpty());
         }
-        List<String> problems = new ArrayList<>(comparison.report(root.resolve("docs/migrating-from-rocketmq.md"), complete));
+        List<String> problems = new ArrayList<>(comparison.report(root.resolve("docs/reference/rocketmq-differences.md"), complete));
         if (complete) {
             Coverage.missing(root, target.requestCodes).forEach(name -> problems.add("no sequence sends " + name));
             recorded.keySet().stream().filter(seed -> !expected.get(seed).equals(recorded.get(seed)))

@@ -112,11 +112,22 @@ pub(super) async fn leave(options: &GlobalOptions, Leave { force, change }: &Lea
     } else if !cx.dry_run {
         delete_state(cx, &store).await?;
     }
-    let (start, source) = (Instant::now(), &store.source);
-    while !cx.dry_run {
+    if !cx.dry_run {
+        await_withdrawal(cx, &store.source).await?;
+    }
+    let verb = if cx.dry_run { "would leave" } else { "left" };
+    cx.step("migration", format!("{verb} {}", store.source.name_servers.join(", ")));
+    Ok(())
+}
+
+async fn await_withdrawal(cx: &Context<'_>, source: &Source) -> CliResult {
+    let start = Instant::now();
+    loop {
         let listings = RocketMq::read(&cx.rocketmq, source).await?.name_servers;
         let mut brokers = listings.iter().flat_map(|(_, info)| &info.brokers);
-        let Some((group, _)) = brokers.find(|(_, data)| data.cluster == source.raftmq_cluster) else { break };
+        let Some((group, _)) = brokers.find(|(_, data)| data.cluster == source.raftmq_cluster) else {
+            return Ok(());
+        };
         if start.elapsed() > WITHDRAWAL_TIME {
             return Err(CliError::unavailable(format!(
                 "{group} is still registered; its brokers withdraw once they reach RaftMQ's name servers"
@@ -124,11 +135,6 @@ pub(super) async fn leave(options: &GlobalOptions, Leave { force, change }: &Lea
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    cx.step(
-        "migration",
-        format!("{} {}", if cx.dry_run { "would leave" } else { "left" }, source.name_servers.join(", ")),
-    );
-    Ok(())
 }
 
 /// While one of these runs, applications cannot have changed their address safely.
