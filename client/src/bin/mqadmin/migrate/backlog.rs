@@ -116,30 +116,32 @@ fn may_belong(view: &View, topic: &str, owner: Option<&str>, remainder: &Remaind
     }
 }
 
-/// With `sends`, the end advances only for direct sends.
+/// With `sends`, the queues end at their last direct send, and later messages count as delayed.
 async fn on_master(
     old: &RocketMq,
     master: &Master,
     topic: &str,
     sends: Option<&Sends>,
 ) -> CliResult<Backlog> {
-    let (mut lags, mut end) =
-        (BTreeMap::from_iter(old.subscribers(topic).into_iter().map(|group| (group, 0))), 0);
+    let (groups, mut lags, mut total) = (old.subscribers(topic), BTreeMap::<_, u64>::new(), 0);
     for queue in master.topics.get(topic).into_iter().flat_map(|config| config.queues()) {
         let committed = |group: &str| master.committed(group, topic, queue).unwrap_or(0);
-        let slowest = lags.keys().map(|group| committed(group)).min().unwrap_or(u64::MAX);
+        let slowest = groups.iter().map(|group| committed(group)).min().unwrap_or(u64::MAX);
         let stored = master.stored(topic, queue, slowest).await?;
-        lags.iter_mut()
-            .for_each(|(group, lag)| *lag += stored.end.saturating_sub(committed(group).max(stored.start)));
-        end += if let Some(sends) = sends {
-            sends.end(master, (topic, queue), stored.end).await?
-        } else {
-            stored.end
+        let end = match sends {
+            Some(sends) => sends.end(master, (topic, queue), stored.end).await?,
+            None => stored.end,
         };
+        for &group in &groups {
+            let next = committed(group).max(stored.start);
+            *lags.entry((Kind::Backlog, group)).or_default() += end.saturating_sub(next);
+            *lags.entry((Kind::Delayed, group)).or_default() += stored.end.saturating_sub(next.max(end));
+        }
+        total += end;
     }
     let remainder =
-        |(group, lag)| Remainder::new(Kind::Backlog, "not consumed").on(&master.name).of(group).count(lag);
-    Ok(Backlog { remaining: lags.into_iter().map(remainder).collect(), end })
+        |((kind, group), lag)| Remainder::new(kind, "not consumed").on(&master.name).of(group).count(lag);
+    Ok(Backlog { remaining: lags.into_iter().map(remainder).collect(), end: total })
 }
 
 /// Returns the backlog of a broker group by topic.

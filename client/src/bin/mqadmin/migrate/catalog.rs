@@ -12,7 +12,7 @@ use mq_protocol::names::TRACE_TOPIC;
 use mq_protocol::plan::{Inventory, READ, Scope, WRITE, display};
 use mq_protocol::topic_type::MIXED;
 use mq_remoting::migration::Move;
-use mq_remoting::{Frame, request, response};
+use mq_remoting::{Frame, request, response, version};
 use serde_json::{Map, Value, json};
 
 use super::context::{Context, View, name};
@@ -136,7 +136,7 @@ pub(super) async fn end(cx: &Context<'_>, view: &View, topic: &str) -> CliResult
 /// Prepares topics for the consumer groups that read them on RocketMQ, before RaftMQ takes their sends.
 pub(super) async fn subscribe(cx: &Context<'_>, view: &View, topics: &[&str]) -> CliResult {
     let mut modes = Vec::new();
-    for master in &view.old.masters {
+    for master in view.old.masters.iter().filter(|master| master.version >= version::V5_0_0) {
         let request = Frame::request(GET_ALL_MESSAGE_REQUEST_MODE);
         modes.extend(master.server.find::<Value>(request, response::REQUEST_CODE_NOT_SUPPORTED).await?);
     }

@@ -69,6 +69,9 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
         other.extend(routes::unregistered(view));
         if view.unknown().is_empty() {
             catalog::adopt(cx, view).await?;
+            // After a restore, RocketMQ may have the permissions of a later stage.
+            let mut topics = round::all_topics(view);
+            round::enforce(cx, view, &mut topics).await?;
         }
         if !other.is_empty() {
             return Ok((Verdict::Waiting, Report { other, ..Report::new(&view.store) }));

@@ -130,16 +130,8 @@ impl Request<'_> {
         view: &View,
         mut topics: BTreeMap<String, Move>,
     ) -> CliResult<BTreeMap<String, Move>> {
-        let Selection { topic: named, abandon, pause, .. } = self.selection;
-        if let Some(topic) = named.iter().find(|topic| !topics.contains_key(*topic)) {
-            return Err(CliError::not_found(format!("RocketMQ has no application topic {topic:?}")));
-        }
-        let is_unknown = |group: &&String| {
-            !view.old.has_group(group) && view.new.inventory.consumer_group(&name(group)).is_empty()
-        };
-        if let Some(group) = abandon.iter().find(is_unknown) {
-            return Err(CliError::not_found(format!("--abandon: there is no consumer group {group:?}")));
-        }
+        let Selection { abandon, pause, .. } = self.selection;
+        self.check_names(view, &topics).await?;
         if self.direction == Direction::Back {
             let unmoved = topics.extract_if(.., |_, state| state.stage == Stage::Announced);
             unmoved.for_each(|(topic, _)| cx.step(&topic, "has not left RocketMQ"));
@@ -174,6 +166,28 @@ impl Request<'_> {
             return Err(CliError::usage("--pause applies to ordered topics, and none is selected"));
         }
         Ok(topics)
+    }
+
+    async fn check_names(&self, view: &View, topics: &BTreeMap<String, Move>) -> CliResult {
+        let Selection { topic: named, abandon, .. } = self.selection;
+        if let Some(topic) = named.iter().find(|topic| !topics.contains_key(*topic)) {
+            return Err(CliError::not_found(format!("RocketMQ has no application topic {topic:?}")));
+        }
+        let is_unknown = |group: &&String| {
+            !view.old.has_group(group) && view.new.inventory.consumer_group(&name(group)).is_empty()
+        };
+        if let Some(group) = abandon.iter().find(is_unknown) {
+            return Err(CliError::not_found(format!("--abandon: there is no consumer group {group:?}")));
+        }
+        if self.selection.all && !abandon.is_empty() {
+            let connected = consumers::connected(&view.old).await?;
+            if let Some(group) = abandon.iter().find(|group| connected.contains_key(group.as_str())) {
+                return Err(CliError::usage(format!(
+                    "consumer group {group} is running; name the topics that it no longer reads with --topic"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn is_ordered(

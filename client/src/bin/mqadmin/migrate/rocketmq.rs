@@ -42,6 +42,8 @@ pub(super) struct Master {
     pub name: String,
     pub cluster: String,
     pub server: Server,
+    /// Its release. Brokers up to 4.9.0 do not respond to a request that they do not know.
+    pub version: i32,
     /// Includes passwords.
     settings: BTreeMap<String, String>,
     pub topics: BTreeMap<String, TopicConfig>,
@@ -133,9 +135,11 @@ impl RocketMq {
         Ok(found)
     }
 
-    /// Returns whether no name server lists a master.
+    /// Returns whether name servers respond, and none of them lists a master.
     pub(super) fn has_stopped(&self) -> bool {
-        self.masters.is_empty() && self.failures.iter().all(|(broker, _)| broker.is_none())
+        !self.name_servers.is_empty()
+            && self.masters.is_empty()
+            && self.failures.iter().all(|(broker, _)| broker.is_none())
     }
 
     /// Returns the topics that move. RocketMQ does not let the permission of the trace topic change.
@@ -188,7 +192,8 @@ impl RocketMq {
 
 impl Master {
     async fn read(name: &str, cluster: &str, server: Server) -> CliResult<Self> {
-        let text = server.call(Frame::request(request::GET_BROKER_CONFIG)).await?.body;
+        let Frame { body: text, version, .. } =
+            server.call(Frame::request(request::GET_BROKER_CONFIG)).await?;
         let setting =
             |line: &str| line.split_once('=').map(|(key, value)| (key.to_owned(), value.trim().to_owned()));
         let settings: BTreeMap<_, _> = String::from_utf8_lossy(&text).lines().filter_map(setting).collect();
@@ -211,6 +216,7 @@ impl Master {
         Ok(Self {
             name: name.to_owned(),
             cluster: cluster.to_owned(),
+            version,
             settings,
             topics: serde_json::from_value(take(&mut topics, "topicConfigTable")).map_err(invalid)?,
             static_topics: mappings.as_object().into_iter().flat_map(Map::keys).cloned().collect(),

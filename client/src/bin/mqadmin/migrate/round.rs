@@ -222,7 +222,11 @@ pub(super) async fn advance(
 }
 
 /// Makes the permissions match the stages. Returns whether any had to change.
-async fn enforce(cx: &Context<'_>, view: &mut View, topics: &mut BTreeMap<String, Move>) -> CliResult<bool> {
+pub(super) async fn enforce(
+    cx: &Context<'_>,
+    view: &mut View,
+    topics: &mut BTreeMap<String, Move>,
+) -> CliResult<bool> {
     let mut has_changed = false;
     for (topic, state) in topics.iter_mut().filter(|(_, state)| state.stage > Stage::Announced) {
         for (master, copy) in view.old.copies(topic) {
