@@ -78,8 +78,8 @@ fn init_writes_private_files_once() {
     let familiar = work.path().join("familiar");
     init(&familiar, "h1 --group-prefix a/b").exits(2, "1 to 32 letters");
     init(&familiar, "h1 --delay-levels 5x").exits(2, "5x");
-    init(&familiar, "h1 --insecure --rocketmq-defaults --group-prefix new --delay-levels")
-        .arg(" 2s\t1h")
+    init(&familiar, "h1 --insecure --rocketmq-defaults --group-prefix new")
+        .args(["--delay-levels", " 2s\t1h"])
         .run();
     let mut print = command(bin_dir().join("mqbroker"), "-p --config");
     let settings = print.arg(familiar.join("hosts/h1/broker.toml")).run();
