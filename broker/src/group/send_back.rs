@@ -12,7 +12,7 @@ use mq_protocol::names::{self, DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_store::Term;
 
 use super::consume::read::{self, StoredMessage};
-use super::{BrokerGroup, Lookup, TopicCheck, encode_command};
+use super::{BrokerGroup, Lookup, TopicCheck, delay, encode_command};
 use crate::config::delay_levels;
 use crate::model::{BrokerError, Error, resource};
 use crate::state::Topic;
@@ -41,6 +41,7 @@ impl BrokerGroup {
     pub(crate) async fn send_back(
         &self,
         request: &SendBack<'_>,
+        received_ms: u64,
         term: Term,
         deadline: Instant,
     ) -> Result<(), Error> {
@@ -65,7 +66,7 @@ impl BrokerGroup {
         let topic = self.require_topic_with(lookup, 1).await?;
         let properties = stored.properties()?;
         let properties = Properties::parse(&properties).map_err(BrokerError::malformed_record)?;
-        let now = self.raft.due_time().max(self.open()?.view.due_time());
+        let now = delay::start(self.raft.due_time().max(self.open()?.view.due_time()), received_ms);
         let command = SendBackCommand {
             source_offset: stored.physical_offset.0,
             queue: Some(QueueRef { topic_id: topic.id, incarnation: topic.incarnation, queue: 0 }),
