@@ -344,9 +344,9 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
     assert_eq!(admin("consumerProgress -g own -t jobs")["lag"], 0);
 
     assert_eq!(admin("dead-letter redrive -g own --all")["redriven"], 2);
-    assert_eq!(admin("consumerProgress -g own -t jobs")["lag"], 1);
+    assert_eq!(admin("consumerProgress -g own -t jobs")["lag"], 2);
     assert_eq!(client.pull("other", "jobs", 2), None);
-    assert_eq!(client.pull("own", "%RETRY%own", 0).expect("the copy").1, 0);
+    assert_eq!(client.pull("own", "jobs", 3).expect("the second redriven message").1, 0);
     let (offset, retries) = client.pull("own", "jobs", 2).expect("the redriven message");
     assert_eq!(retries, 0);
     client.send_back("own", offset, -1);

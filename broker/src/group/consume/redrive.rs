@@ -158,7 +158,10 @@ impl DeadLetterQueue {
         let Some(topic) = topic else { return Ok(Err(TOPIC_DELETED.to_owned())) };
         // The letter is a copy, stored by a remoting consumer that did not send the message back, or by a migration.
         if delivered_from.is_none() && topic.id == self.topic.id {
-            return Ok(self.retry_queue().or_else(|reason| self.origin_queue(info).unwrap_or(Err(reason))));
+            return Ok(match self.origin_queue(info) {
+                Some(origin) => origin.or_else(|reason| self.retry_queue().or(Err(reason))),
+                None => self.retry_queue(),
+            });
         }
         if topic.name.starts_with(DEAD_LETTER_PREFIX) {
             return Ok(Err(format!("it failed in the dead-letter topic {:?}", topic.name)));
@@ -181,7 +184,7 @@ impl DeadLetterQueue {
             .ok_or_else(|| format!("the retry topic {name:?} does not exist; start a consumer of the group"))
     }
 
-    /// Returns a queue of the topic that a letter names, if the group subscribes to it. A gRPC group has no retry topic.
+    /// Returns a queue of the topic that a letter names, if the group subscribes to it. gRPC consumers read no retry topic.
     fn origin_queue(&self, info: &DeadLetterInfo) -> Option<Result<QueueId, String>> {
         let topic = self
             .view
