@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::{StartError, own_client_address};
-use crate::cluster::migration::registration::Member;
+use crate::cluster::migration::registration::Registrar;
 use crate::cluster::{leader_watch, published};
 use crate::config::{BrokerConfig, ConfigError};
 use crate::frontend;
@@ -102,7 +102,7 @@ impl Ports {
         let run = Arc::clone(&cluster.migration).run(servers(), tasks.token());
         tasks.spawn("migration state", OnError::StopProcess, run);
         for GroupPort { port, .. } in &self.groups {
-            let member = Member {
+            let registrar = Registrar {
                 cluster: config.cluster.clone(),
                 broker_group: port.broker_group.clone(),
                 address: port.address.clone(),
@@ -110,7 +110,7 @@ impl Ports {
                 migration: Arc::clone(&cluster.migration),
                 leaving: leaving.clone(),
             };
-            tasks.spawn("RocketMQ registration", OnError::StopProcess, member.run(tasks.token()));
+            tasks.spawn("RocketMQ registration", OnError::StopProcess, registrar.run(tasks.token()));
         }
         if config.is_gateway() {
             let address = format!("{}:{}", config.gateway_host(), self.api.address().port());

@@ -30,8 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients keep their routes while it has none, but would adopt one that lacks RocketMQ's queues.
 const RESTART_GRACE: Duration = Duration::from_secs(40);
 
-/// This node's member of a broker group.
-pub(crate) struct Member {
+/// Registers this node's member of a broker group.
+pub(crate) struct Registrar {
     pub cluster: String,
     pub broker_group: String,
     /// Its remoting `host:port`.
@@ -52,20 +52,20 @@ struct Registration {
 }
 
 /// The connection to one name server.
-struct Link {
+struct Connection {
     peer: Peer,
     /// Since when the name server has responded.
     since: Instant,
     sent: Option<(Registration, Instant)>,
 }
 
-impl Link {
+impl Connection {
     fn new(address: &str) -> Self {
         Self { peer: Peer::new(address, TIMEOUT, None), since: Instant::now(), sent: None }
     }
 }
 
-impl Member {
+impl Registrar {
     /// Registers whenever there is a migration, until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut settings = self.migration.settings.subscribe();
@@ -83,12 +83,12 @@ impl Member {
     }
 
     async fn keep_registered(&self, name_server: &str) {
-        let (mut link, mut is_failing) = (Link::new(name_server), false);
+        let (mut connection, mut is_failing) = (Connection::new(name_server), false);
         let mut settings = self.migration.settings.subscribe();
         loop {
-            let result = self.round(&mut link).await;
+            let result = self.round(&mut connection).await;
             if let Err(error) = &result {
-                link.since = Instant::now();
+                connection.since = Instant::now();
                 if !is_failing {
                     tracing::warn!(
                         group = self.broker_group,
@@ -113,16 +113,16 @@ impl Member {
         is_voter && !has_ended && (group.leads() || !self.leaving.is_cancelled())
     }
 
-    async fn round(&self, link: &mut Link) -> Result<(), String> {
+    async fn round(&self, connection: &mut Connection) -> Result<(), String> {
         let Some(group) = self.groups.named(&self.broker_group).filter(|group| self.serves(group)) else {
-            *link = Link::new(link.peer.address());
+            *connection = Connection::new(connection.peer.address());
             return Ok(());
         };
         let ClusterInfo { mut brokers } =
-            query(&link.peer, Frame::request(request::GET_BROKER_CLUSTER_INFO)).await?;
+            query(&connection.peer, Frame::request(request::GET_BROKER_CLUSTER_INFO)).await?;
         let Some(settings) = self.migration.current() else { return Ok(()) };
         let source = &settings.migration.source;
-        if brokers.is_empty() && !source.finished && link.since.elapsed() < RESTART_GRACE {
+        if brokers.is_empty() && !source.finished && connection.since.elapsed() < RESTART_GRACE {
             return Ok(());
         }
         let own = brokers.remove(&group.name);
@@ -134,15 +134,17 @@ impl Member {
         if let Some(mut wanted) = self.wanted(&settings, group, &status, &listed) {
             // A name server keeps a topic that a later table omits.
             let earlier =
-                link.sent.iter().filter(|_| wanted.id == MASTER_ID).flat_map(|(sent, _)| &sent.topics);
+                connection.sent.iter().filter(|_| wanted.id == MASTER_ID).flat_map(|(sent, _)| &sent.topics);
             for (name, queues) in earlier {
                 wanted.topics.entry(name.clone()).or_insert(Queues { permission: 0, ..*queues });
             }
-            let is_current =
-                link.sent.as_ref().is_some_and(|(sent, at)| *sent == wanted && at.elapsed() < RENEW_INTERVAL);
+            let is_current = connection
+                .sent
+                .as_ref()
+                .is_some_and(|(sent, at)| *sent == wanted && at.elapsed() < RENEW_INTERVAL);
             if !is_current || listed.get(&wanted.id) != Some(&wanted.address) {
-                call(&link.peer, self.encode(&wanted)).await?;
-                link.sent = Some((wanted, Instant::now()));
+                call(&connection.peer, self.encode(&wanted)).await?;
+                connection.sent = Some((wanted, Instant::now()));
                 return Ok(());
             }
         }
@@ -154,7 +156,7 @@ impl Member {
         };
         for (&id, address) in &listed {
             if group.leads() && id != MASTER_ID && *address != self.address && is_obsolete(id) {
-                call(&link.peer, self.request(request::UNREGISTER_BROKER, id, address)).await?;
+                call(&connection.peer, self.request(request::UNREGISTER_BROKER, id, address)).await?;
             }
         }
         Ok(())

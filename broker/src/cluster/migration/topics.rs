@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use mq_protocol::MessageType;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
-use mq_protocol::placement::writable_queues;
 use mq_protocol::plan::{Queues, READ, WRITE};
 use mq_remoting::migration::{Migration, Move, Stage};
 
@@ -34,7 +33,7 @@ pub(super) fn published(settings: &Settings, group: &BrokerGroup, view: &StateVi
         consumers.map(|consumer| (format!("{RETRY_PREFIX}{}", consumer.name), retries)).collect();
     for topic in view.topics().iter().filter(|topic| topic.namespace.is_empty()) {
         if let Some(permission) = permission(migration, &group.name, topic) {
-            let write = writable_queues(topic.write_queues, topic.queues);
+            let write = topic.write_queue_count();
             table.insert(topic.name.clone(), Queues { read: topic.queues, write, permission });
         }
     }
