@@ -173,7 +173,7 @@ def check_feature_level(run: Run) -> str:
     """A cluster that is restored from a backup of an earlier release has that release's feature level."""
     old = RocketMQ(run, masters=["broker-b"], name_servers=1)
     shutil.unpack_archive(ROOT / "tests/fixtures/backup-1.tar.gz", run.directory / "backup")
-    new = RaftMQ(run, old, init=["init", HOSTS[0], "-c", "local", "--groups", "1", "--insecure"], backup=run.directory / "backup")
+    new = RaftMQ(run, old, init=["init", HOSTS[0], "-c", "local", "--groups", "1", "--insecure"], backup=run.directory / "backup", restored=["broker"])
     expect_rejection(new, "feature-level")
     new.mqadmin("feature-level", "raise")
     expect_ready(new)

@@ -12,7 +12,7 @@ from rocketmq import RocketMQ
 
 from remoting import COMMIT, COMPRESSED, Client, Message, Rejected
 
-# The first consumes over remoting, and the second over gRPC.
+# The first consumes over remoting, and the second changes to gRPC.
 GROUPS = ("billing", "shipping")
 TOPICS = {"orders": "NORMAL", "ledger": "FIFO", "reminders": "DELAY", "payments": "TRANSACTION"}
 QUEUES = 2
@@ -131,8 +131,9 @@ def dead_letters(run: Run) -> str:
         expect_same(f"the letters of {group}", Counter((letter["message_id"], letter["topic"]) for letter in listed(new, group)),
                     Counter((message.id, message.topic) for message in messages))
     for leader in new.clients().values():
-        leader.heartbeat("billing", "orders")
-    wait_until("the retry topic", lambda: len(new.name_client().route("%RETRY%billing")) == len(new.clients()))
+        for group in GROUPS:
+            leader.heartbeat(group, "orders")
+    wait_until("the retry topics", lambda: all(len(new.name_client().route(f"%RETRY%{group}")) == len(new.clients()) for group in GROUPS))
     new.mqadmin("dead-letter", "redrive", "--group", "billing", "--all")
     expect_same("the deliveries to billing", Counter(map(content, deliveries(new, "billing"))), Counter(map(content, letters["billing"])))
 
@@ -141,7 +142,11 @@ def dead_letters(run: Run) -> str:
     old.create_topic("%DLQ%shipping", 1, None)
     letters["shipping"].append(old.client().send("%DLQ%shipping", b"late", RETRY_TOPIC="orders"))
     new.migrate("finish")
-    expect_equal("the pending letters after another finish", [len(listed(new, group)) for group in GROUPS], [0, len(letters["shipping"])])
+    for _ in range(PLAIN_LETTERS):
+        old.client().send("%DLQ%billing", b"late", RETRY_TOPIC="orders")
+    for finish in [new.spawn_migrate("finish") for _ in range(3)]:
+        finish.wait()
+    expect_equal("the pending letters after concurrent commands", [len(listed(new, group)) for group in GROUPS], [PLAIN_LETTERS, len(letters["shipping"])])
     receive = ("--json", "receive", "--topic", "orders", "--group", "shipping", "--wait", "10s")
     expect_equal("the deliveries to shipping before its redrive", new.mqadmin(*receive).lines, [])
     new.mqadmin("dead-letter", "redrive", "--group", "shipping", "--all")

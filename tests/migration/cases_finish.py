@@ -10,7 +10,7 @@ from mqadmin import UNAVAILABLE, Invocation
 from raftmq import HOSTS, RaftMQ
 from rocketmq import RocketMQ
 
-from remoting import READ, ROLLBACK, WRITE, Client, Code, Message
+from remoting import ROLLBACK, Client, Code, Message
 
 MASTER, GROUP, TOPIC = "broker-b", "billing", "orders"
 # Enough for a command to succeed if it overlooks the message.
@@ -183,27 +183,3 @@ def move_causes(run: Run) -> str:
     progress = new.mqadmin("--json", "consumerProgress").stdout
     expect("nothing-group" in progress and '"backlog"' not in progress, f"only the abandoned group should be unsubscribed: {progress}")
     return f"{len(held)} topics held: {', '.join(held)}"
-
-
-@case("move-holds", fast=True)
-def move_holds(run: Run) -> str:
-    """A destination that takes no sends holds a move, but a delayed message does not hold the consumers of an ordered topic."""
-    old = RocketMQ(run, masters=[MASTER], name_servers=1)
-    old.create_topic(TOPIC)
-    old.create_group(GROUP)
-    master = old.client(MASTER)
-    master.commit(GROUP, TOPIC, 0, 0)
-    master.send(TOPIC, b"delayed", DELAY=18)
-    new = RaftMQ(run, old)
-    new.migrate("start")
-    new.migrate("move", "--all", "--ordered", "--until", "reading")
-    new.mqadmin("updateBrokerConfig", "-c", "raftmq", "-k", "brokerPermission", "-v", READ)
-    new.migrate("move", "--all", "--ordered", "--until", "switched", *WITHIN, status=UNAVAILABLE)
-    expect_equal("the stage with a read-only destination", new.stages()[TOPIC], "reading")
-    new.mqadmin("updateBrokerConfig", "-c", "raftmq", "-k", "brokerPermission", "-v", READ | WRITE)
-    new.migrate("move", "--all", "--ordered", "--until", "switched", "--within", "2m")
-    expect_cause(new.migrate("move", "--all", "--ordered", "--within", "20s", status=UNAVAILABLE).lines[-1], "delayed", topic=TOPIC)
-    [leader] = [Client(broker["brokerAddrs"]["0"]) for broker in old.route(TOPIC).values() if broker["perm"] & WRITE]
-    sent = [leader.send(TOPIC, b"plain").id, leader.send(TOPIC, b"keyed", __SHARDINGKEY="account").id]
-    expect_equal("the deliveries while the delayed message waits", [message.id for message in leader.read_queue(GROUP, TOPIC, 0)], sent)
-    return "held by a read-only destination; consumers not held by a delayed message"

@@ -1,12 +1,13 @@
 """In every stage of a migration under load, mqadmin, a master, one of RocketMQ's name servers and a RaftMQ leader are killed."""
 
+import itertools
 import json
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from applications import install
+from applications import FAST_CLIENTS, install
 from case import Run, case, expect, expect_equal, wait_until
 from cases_moves import PAYMENTS, REMINDERS
 from hosts import Server
@@ -90,6 +91,15 @@ class Kills(Migration):
         self.run.log(f"stages: {self.stages()}")
         expect(set(stage) <= set(self.stages().values()), f"mqadmin was not killed in the stage {stage}: {self.stages()}")
 
+    def await_next_stage(self, commands: list[Invocation]) -> bool:
+        """Wait until a topic changes its stage. Return False if the commands have exited."""
+        def is_running() -> bool:
+            return any(command.status is None for command in commands)
+
+        before = self.stages()
+        wait_until("another stage", lambda: not is_running() or self.stages() != before, TIMEOUT_S, interval_s=0.05)
+        return is_running()
+
     def interrupt_and_repeat(self, name: str) -> None:
         """Kill a command after its first line, and repeat it during an election."""
         leader, command = self.leader(), self.new.spawn_migrate(name)
@@ -121,6 +131,27 @@ def kills(run: Run) -> str:
         migration.advance(stage)
     migration.kill_rocketmq(0, lambda *options: [migration.new.spawn_migrate("finish", *options)])
     return migration.complete()
+
+
+@case("kills-during-commands", install=partial(install, FAST_CLIENTS), fast=True)
+def kills_during_commands(run: Run) -> str:
+    """Servers are killed in turn while `move` and `back` run. No command needs repeating."""
+    migration = Kills(run, TOPICS)
+    old, new = migration.old, migration.new
+    new.migrate("start")
+    migration.load.shorten_delays()
+    victims, count = itertools.cycle([migration.leader, lambda: old.masters[MASTER], lambda: old.name_servers[0]]), 0
+    for command in ("move", "back"):
+        running = [migration.spawn(command, [topic]) for topic in TOPICS]
+        while migration.await_next_stage(running):
+            with migration.outage(next(victims)()):
+                time.sleep(2)
+            count += 1
+        for invocation in running:
+            invocation.wait()
+        migration.load.await_traffic(TOPICS, on_rocketmq=command == "back")
+    expect(count >= 3, f"only {count} servers were killed")
+    return f"{count} kills; {migration.load.verify(kills=True)}"
 
 
 @case("kills-behind-load-balancer", install=install)

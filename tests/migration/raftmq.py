@@ -21,7 +21,7 @@ class RaftMQ:
     """Starts the cluster that `migrate check` proposes, or the one that the arguments `init` describe, and waits for it."""
 
     def __init__(self, run: Run, source: RocketMQ, *, init: Sequence[str] = (), extra: Sequence[str] = (), timers: str = "wan", users: bool = True,
-                 broker_options: Sequence[str] = (), backup: Path | None = None) -> None:
+                 broker_options: Sequence[str] = (), backup: Path | None = None, restored: Sequence[str] = ()) -> None:
         self.run, self.source, self.broker_options = run, source, broker_options
         self.directory = run.directory / f"raftmq-{len(list(run.directory.glob('raftmq-*'))) + 1}"
         self.directory.mkdir()
@@ -35,7 +35,7 @@ class RaftMQ:
         self.name_servers: dict[str, Server] = {}
         self.brokers: dict[str, Server] = {}
         for host in hosts:
-            self.start_host(host, backup)
+            self.start_host(host, backup, restored)
         if LOAD_BALANCER in extra:
             self.start_load_balancer()
         self.mqadmin("host", "bootstrap", "--dir", self.files)
@@ -45,11 +45,11 @@ class RaftMQ:
         if source.acl and users:
             self.copy_users()
 
-    def start_host(self, host: str, backup: Path | None) -> None:
+    def start_host(self, host: str, backup: Path | None, restored: Sequence[str]) -> None:
         settings = self.directory / "etc"
         prefix = create_host(self.run, host, {settings: self.files / "hosts" / host, self.directory / "var": self.directory / "data" / host})
-        if backup:
-            execute(*prefix, self.run.binaries / "mqbroker", "restore", "-c", settings / "broker.toml", "--from", backup)
+        for role in restored:
+            execute(*prefix, self.run.binaries / f"mq{role}", "restore", "-c", settings / f"{role}.toml", "--from", backup)
         for role, port, servers in (("namesrv", 9876, self.name_servers), ("broker", 10911, self.brokers)):
             command = [*prefix, self.run.binaries / f"mq{role}", "-c", settings / f"{role}.toml", *(self.broker_options if role == "broker" else ())]
             servers[host] = Server(self.run, f"{host}:{port}", command, self.directory / f"{role}-{host}")

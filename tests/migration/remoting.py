@@ -36,6 +36,7 @@ class Code(IntEnum):
     UPDATE_BROKER_CONFIG = 25
     BROKER_CONFIG = 26
     MAX_OFFSET = 30
+    MIN_OFFSET = 31
     HEARTBEAT = 34
     SEND_BACK = 36
     END_TRANSACTION = 37
@@ -186,6 +187,9 @@ class Client:
 
     def max_offset(self, topic: str, queue: int = 0) -> int:
         return int(self.call(Code.MAX_OFFSET, topic=topic, queueId=queue)[0]["offset"])
+
+    def min_offset(self, topic: str, queue: int = 0) -> int:
+        return int(self.call(Code.MIN_OFFSET, topic=topic, queueId=queue)[0]["offset"])
 
     def commit(self, group: str, topic: str, queue: int, offset: int) -> None:
         self.call(Code.UPDATE_OFFSET, consumerGroup=group, topic=topic, queueId=queue, commitOffset=offset)

@@ -4,17 +4,21 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use futures::future::try_join_all;
-use mq_protocol::cluster::TopicBacklog;
+use mq_protocol::cluster::{GetConsumerProgressRequest, ReadQueueRequest, TopicBacklog};
 use mq_protocol::message::Record;
 use mq_protocol::message::properties::find;
 use mq_protocol::names::RETRY_PREFIX;
 use mq_remoting::migration::{Direction, Kind, Move, Remainder};
+use mq_runtime::clock::SystemClock;
 use parking_lot::Mutex;
 
 use super::context::{Context, View};
 use super::rocketmq::{Master, RocketMq};
 use super::{catalog, pending};
 use crate::error::CliResult;
+
+const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
+const SHORTEST_DELAY_MS: u64 = 1_000;
 
 /// A topic on its origin.
 #[derive(Clone, Debug, Default)]
@@ -24,25 +28,36 @@ pub(super) struct Backlog {
     pub end: u64,
 }
 
-/// For each master, topic and queue, the latest offsets that hold only delayed and committed messages. Those may arrive for
+/// For each broker, topic and queue, the latest offsets that hold only delayed and committed messages. Those may arrive for
 /// days after the producers have moved, and must not hold an ordered topic.
 #[derive(Default)]
 pub(super) struct Sends(Mutex<BTreeMap<(String, String, u32), Range<u64>>>);
 
 impl Sends {
-    /// Returns the maximum offset that a queue had when it was first seen, or last seen with a new direct send.
-    async fn end(&self, master: &Master, (topic, queue): (&str, u32), end: u64) -> CliResult<u64> {
-        let is_direct = |record: &Record<'_>| {
-            ["REAL_TOPIC", "TIMER_OUT_MS"].iter().all(|key| find(record.properties, key).is_none())
-        };
-        let key = (master.name.clone(), topic.to_owned(), queue);
+    /// Returns the maximum offset that a queue had when it was first seen, or last seen with a new direct send. `read`
+    /// returns whether the batch at an offset has one, and the offset after it.
+    async fn end(
+        &self,
+        (broker, topic, queue): (&str, &str, u32),
+        end: u64,
+        read: impl AsyncFn(u64) -> CliResult<(bool, u64)>,
+    ) -> CliResult<u64> {
+        let key = (broker.to_owned(), topic.to_owned(), queue);
         let mut indirect = self.0.lock().remove(&key).unwrap_or(end..end);
         while indirect.end < end {
-            let (direct, next) = master.pull((topic, queue), indirect.end, is_direct).await?;
-            indirect = if direct.contains(&true) { end..end } else { indirect.start..next };
+            let (has_direct, next) = read(indirect.end).await?;
+            indirect = if has_direct { end..end } else { indirect.start..next };
         }
         Ok(self.0.lock().entry(key).or_insert(indirect).start)
     }
+}
+
+/// Returns whether RocketMQ appended a message to its queue when it was sent. An application that sends a consumed message
+/// again keeps its properties, so those alone do not tell.
+fn is_direct(record: &Record<'_>) -> bool {
+    let is_marked = ["REAL_TOPIC", "TIMER_OUT_MS"].iter().any(|key| find(record.properties, key).is_some());
+    let has_waited = record.store_timestamp.saturating_sub(record.born_timestamp as u64) >= SHORTEST_DELAY_MS;
+    record.system_flag & FLAG_TRANSACTION_COMMITTED == 0 && !(is_marked && has_waited)
 }
 
 /// Returns the backlog of each topic.
@@ -64,12 +79,17 @@ pub(super) async fn measure(
         .topics
         .iter()
         .all(|(topic, state)| state.has_moved() || view.old.copies(topic).next().is_none());
+    // Until the producers have refreshed their routes, every message counts as a direct send.
+    let refreshed = SystemClock::wall_now_ms().saturating_sub(view.store.source.route_refresh_ms);
+    let is_held = |topic: &str| {
+        let state = view.store.topics.get(topic).filter(|state| state.held);
+        state.and_then(|state| state.confirmed_at).is_some_and(|since| since <= refreshed)
+    };
     let masters = view.old.masters.iter().filter(|_| !forward.is_empty()).map(async |master| {
         let pending = pending::count(&cx.scans, &view.old, master, all_have_moved).await?;
         let mut parts = Vec::new();
         for &topic in &forward {
-            let is_held = view.store.topics.get(topic).is_some_and(|state| state.held);
-            let mut part = on_master(&view.old, master, topic, is_held.then_some(&cx.sends)).await?;
+            let mut part = on_master(&view.old, master, topic, is_held(topic).then_some(&cx.sends)).await?;
             let own = pending
                 .iter()
                 .filter(|(owner, remainder)| may_belong(view, topic, owner.as_deref(), remainder));
@@ -79,15 +99,11 @@ pub(super) async fn measure(
         CliResult::Ok(parts)
     });
     let mut parts = try_join_all(masters).await?.concat();
-    for &topic in &back {
-        parts.push((topic, Backlog { remaining: Vec::new(), end: catalog::end(cx, view, topic).await? }));
-    }
     for group in view.new.inventory.groups.keys().filter(|_| !back.is_empty()) {
         let copies = on_raftmq(cx, group).await?;
-        parts
-            .extend(back.iter().map(|&topic| {
-                (topic, Backlog { remaining: in_broker_group(group, &copies, topic), end: 0 })
-            }));
+        for &topic in &back {
+            parts.push((topic, in_broker_group(cx, group, &copies, topic, is_held(topic)).await?));
+        }
     }
     for (topic, Backlog { mut remaining, end }) in parts {
         let is_abandoned = |group: &String| {
@@ -128,8 +144,12 @@ async fn on_master(
         let committed = |group: &str| master.committed(group, topic, queue).unwrap_or(0);
         let slowest = groups.iter().map(|group| committed(group)).min().unwrap_or(u64::MAX);
         let stored = master.stored(topic, queue, slowest).await?;
+        let read = async |offset| {
+            let (direct, next) = master.pull((topic, queue), offset, is_direct).await?;
+            Ok((direct.contains(&true), next))
+        };
         let end = match sends {
-            Some(sends) => sends.end(master, (topic, queue), stored.end).await?,
+            Some(sends) => sends.end((&master.name, topic, queue), stored.end, read).await?,
             None => stored.end,
         };
         for &group in &groups {
@@ -155,17 +175,60 @@ pub(super) fn retries(copy: &TopicBacklog) -> u64 {
     copy.delayed + copy.consumers.first().map_or(copy.stored, |owner| owner.messages)
 }
 
-fn in_broker_group(group: &str, copies: &BTreeMap<String, TopicBacklog>, topic: &str) -> Vec<Remainder> {
-    let Some(copy) = copies.get(topic) else { return Vec::new() };
+/// In a held topic, the messages after the last direct send count as delayed.
+async fn in_broker_group(
+    cx: &Context<'_>,
+    group: &str,
+    copies: &BTreeMap<String, TopicBacklog>,
+    topic: &str,
+    is_held: bool,
+) -> CliResult<Backlog> {
+    let Some(copy) = copies.get(topic) else { return Ok(Backlog::default()) };
+    let mut queues = catalog::offsets(cx, group, topic).await?;
+    for (&queue, offsets) in queues.iter_mut().filter(|_| is_held) {
+        let read = async |from| {
+            let (group, topic) = (group.to_owned(), topic.to_owned());
+            let request = ReadQueueRequest { group, topic, queue, from, raw: true, ..Default::default() };
+            let page = cx.admin.read_queue(request).await?;
+            // A delayed or committed message is a pointer to an earlier record.
+            let has_direct = page.records.iter().any(|record| record.record_offset == record.log_offset);
+            Ok(page.records.last().map_or((true, from), |last| (has_direct, last.offset + 1)))
+        };
+        offsets.end = cx.sends.end((group, topic, queue), offsets.end, read).await?;
+    }
     let mut found = vec![
         Remainder::new(Kind::Delayed, "not due").count(copy.delayed),
         Remainder::new(Kind::Transactions, "open").count(copy.open_transactions),
     ];
     for consumer in &copy.consumers {
-        found.push(Remainder::new(Kind::Backlog, "not consumed").of(&consumer.name).count(consumer.messages));
+        let mut lag = consumer.messages;
+        if is_held && lag > 0 {
+            lag = lag.min(unconsumed(cx, (group, topic), &consumer.name, &queues).await?);
+        }
         let waiting = copies.get(&format!("{RETRY_PREFIX}{}", consumer.name)).map_or(0, retries);
-        found
-            .push(Remainder::new(Kind::Retries, "of this or other topics").of(&consumer.name).count(waiting));
+        let own = [
+            Remainder::new(Kind::Backlog, "not consumed").count(lag),
+            Remainder::new(Kind::Delayed, "not consumed").count(consumer.messages - lag),
+            Remainder::new(Kind::Retries, "of this or other topics").count(waiting),
+        ];
+        found.extend(own.map(|remainder| remainder.of(&consumer.name)));
     }
-    found.into_iter().map(|remainder| remainder.on(group)).collect()
+    let remaining = found.into_iter().map(|remainder| remainder.on(group)).collect();
+    Ok(Backlog { remaining, end: queues.values().map(|offsets| offsets.end).sum() })
+}
+
+/// Counts the offsets of `queues` that a consumer group has not passed.
+async fn unconsumed(
+    cx: &Context<'_>,
+    (group, topic): (&str, &str),
+    consumer_group: &str,
+    queues: &BTreeMap<u32, Range<u64>>,
+) -> CliResult<u64> {
+    let (group, topic, consumer_group) = (group.to_owned(), topic.to_owned(), consumer_group.to_owned());
+    let request = GetConsumerProgressRequest { group, topic, consumer_group, ..Default::default() };
+    let consumers = cx.admin.get_consumer_progress(request).await?.consumer_groups.into_iter();
+    let lags = consumers.flat_map(|consumer| consumer.topics).flat_map(|topic| topic.queues);
+    let consumed = BTreeMap::from_iter(lags.map(|lag| (lag.queue, lag.consumer_offset)));
+    let next = |queue| consumed.get(queue).copied().unwrap_or(0);
+    Ok(queues.iter().map(|(queue, offsets)| offsets.end.saturating_sub(next(queue).max(offsets.start))).sum())
 }

@@ -1,6 +1,7 @@
 //! Copies RocketMQ's topics, consumer groups, subscriptions and consume modes to RaftMQ.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use mq_client::admin::AdminError;
 use mq_protocol::MessageType;
@@ -11,10 +12,11 @@ use mq_protocol::cluster::{
 use mq_protocol::names::TRACE_TOPIC;
 use mq_protocol::plan::{Inventory, READ, Scope, WRITE, display};
 use mq_protocol::topic_type::MIXED;
-use mq_remoting::migration::Move;
+use mq_remoting::migration::{Move, Stage};
 use mq_remoting::{Frame, request, response, version};
 use serde_json::{Map, Value, json};
 
+use super::backlog;
 use super::context::{Context, View, name};
 use super::rocketmq::{RocketMq, TopicConfig};
 use super::store::repeatable;
@@ -53,7 +55,8 @@ pub(super) fn export(old: &RocketMq, new: &Inventory) -> Value {
     json!({ "exportTime": 0, "topicConfigTable": topics, "subscriptionGroupTable": groups })
 }
 
-/// Imports the metadata, and records the masters and topics that are new. Invalid topics stay out of the migration.
+/// Imports the metadata, and records the masters, and the permissions of unmoved topics. Invalid topics stay out of the
+/// migration.
 pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
     let export = export(&view.old, &view.new.inventory);
     let entries = match cx.dry_run {
@@ -75,8 +78,10 @@ pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
     source.finished &= view.old.topics().iter().all(|topic| view.store.topics.contains_key(*topic));
     view.store.put_source(&cx.admin, source).await?;
     for topic in view.old.topics() {
-        if !view.store.topics.contains_key(topic) && !view.copies(topic).is_empty() {
-            view.store.put_topic(&cx.admin, topic, Move::default()).await?;
+        let state = view.store.topics.get(topic).cloned().unwrap_or_default();
+        if state.stage == Stage::Announced && !view.copies(topic).is_empty() {
+            let permissions = view.old.permissions(topic);
+            view.store.put_topic(&cx.admin, topic, Move { permissions, ..state }).await?;
         }
     }
     Ok(())
@@ -85,10 +90,19 @@ pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
 /// Leaves a topic that is about to move in order with one copy, because several cannot enter a route at the same instant.
 pub(super) async fn gather(cx: &Context<'_>, view: &View, topic: &str) -> CliResult {
     let copies = view.copies(topic);
-    if copies.len() > 1 && copies.iter().any(|(_, copy)| copy.takes_fifo()) || end(cx, view, topic).await? > 0
-    {
+    for (group, _) in &copies {
+        let pending = backlog::on_raftmq(cx, group).await?.remove(topic).unwrap_or_default();
+        let stored = offsets(cx, group, topic).await?.values().map(|offsets| offsets.end).sum::<u64>();
+        if let count @ 1.. = stored + pending.delayed + pending.open_transactions {
+            return Err(CliError::rejected(format!(
+                "topic {topic} must be empty on RaftMQ to move in order, but {group} has received {count} messages; \
+                 consume those that you need, then delete the topic on RaftMQ"
+            )));
+        }
+    }
+    if copies.len() > 1 && copies.iter().any(|(_, copy)| copy.takes_fifo()) {
         return Err(CliError::rejected(format!(
-            "topic {topic} must be empty on RaftMQ, and if FIFO in one broker group, to move in order; delete it there"
+            "topic {topic} must be in one broker group to move in order; delete it on RaftMQ, where it is empty"
         )));
     }
     let fifo_topics = |group: &str| {
@@ -121,16 +135,16 @@ pub(super) async fn gather(cx: &Context<'_>, view: &View, topic: &str) -> CliRes
     Ok(())
 }
 
-/// Returns the sum of the maximum offsets of a topic's queues in RaftMQ.
-pub(super) async fn end(cx: &Context<'_>, view: &View, topic: &str) -> CliResult<u64> {
-    let mut end = 0;
-    for (group, _) in view.copies(topic) {
-        let request =
-            QueueOffsetsRequest { group: group.to_owned(), topic: topic.to_owned(), ..Default::default() };
-        let queues = cx.admin.queue_offsets(request).await?.topic.unwrap_or_default().queue_info;
-        end += queues.iter().map(|queue| queue.max_offset).sum::<u64>();
-    }
-    Ok(end)
+/// Returns the stored offsets of each queue of a topic in a broker group.
+pub(super) async fn offsets(
+    cx: &Context<'_>,
+    group: &str,
+    topic: &str,
+) -> CliResult<BTreeMap<u32, Range<u64>>> {
+    let request =
+        QueueOffsetsRequest { group: group.to_owned(), topic: topic.to_owned(), ..Default::default() };
+    let queues = cx.admin.queue_offsets(request).await?.topic.unwrap_or_default().queue_info;
+    Ok(queues.iter().map(|info| (info.queue, info.min_offset..info.max_offset)).collect())
 }
 
 /// Prepares topics for the consumer groups that read them on RocketMQ, before RaftMQ takes their sends.

@@ -84,13 +84,13 @@ impl<'a> Context<'a> {
     }
 
     pub(super) async fn view(&self) -> CliResult<View> {
-        let source = Store::started(&self.admin).await?.source;
-        if source.name_servers.is_empty() {
+        let store = Store::started(&self.admin).await?;
+        if store.is_suspended() {
             return Err(CliError::rejected(
                 "a restore has suspended the migration; once the original cluster has stopped, repeat `mqadmin migrate start`",
             ));
         }
-        self.view_of(&source).await
+        self.view_of(&store.source).await
     }
 
     /// Like [`Self::view`], for a migration that may not have started.

@@ -1,7 +1,7 @@
 //! Copies RocketMQ's dead letters to RaftMQ, each once.
 //!
 //! The offset of each queue is stored after every batch. A copy names its original, so that a batch that was interrupted
-//! can be completed although two dead letters may have the same id.
+//! can be completed although two dead letters may have the same id. A lease keeps two commands from copying at once.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,16 +16,20 @@ use mq_protocol::names::DEAD_LETTER_PREFIX;
 use mq_protocol::plan::{READ, Scope};
 use mq_remoting::migration::{Kind, Remainder};
 use mq_remoting::{Frame, request};
+use mq_runtime::clock::SystemClock;
 
 use super::context::{Context, View, name};
 use super::pending::origin_of;
-use super::rocketmq::{Master, PULL_BATCH};
-use super::store::repeatable;
+use super::remote::Server;
+use super::rocketmq::Master;
+use super::store::revision;
 use crate::error::{CliError, CliResult};
 use crate::metadata::is_system_group;
 
 /// Key-value namespace: `broker/topic/queue` maps to the first offset that has not been copied.
 pub(super) const PROGRESS: &str = "MIGRATION_DEAD_LETTERS";
+/// The key in [`PROGRESS`] with the time until which a command may be copying.
+const LEASE_KEY: &str = "lease";
 /// The property of a copy with the `broker/queue/offset` of its original.
 const ORIGINAL: &str = "MIGRATED_FROM";
 /// The properties that would delay a copy or describe RocketMQ's storage, besides those of timers.
@@ -41,6 +45,8 @@ struct Queue<'a> {
     group: &'a str,
     number: u32,
     key: String,
+    /// Of `key`.
+    revision: u64,
     /// Not copied yet.
     offsets: Range<u64>,
 }
@@ -54,10 +60,22 @@ struct Letter {
     send: Frame,
 }
 
-async fn queues<'a>(cx: &Context<'_>, view: &'a View) -> CliResult<Vec<Queue<'a>>> {
+/// The value and the revision of each key in [`PROGRESS`].
+type Progress = BTreeMap<String, (u64, u64)>;
+
+async fn progress(cx: &Context<'_>) -> CliResult<Progress> {
     let entries = cx.admin.list_kv(PROGRESS).await?.entries.into_iter();
-    let copied: BTreeMap<_, u64> =
-        entries.filter_map(|entry| Some((entry.key, serde_json::from_slice(&entry.value).ok()?))).collect();
+    Ok(entries
+        .map(|entry| (entry.key, (serde_json::from_slice(&entry.value).unwrap_or(0), entry.revision)))
+        .collect())
+}
+
+/// Writes a key that still has the `expected` revision, and returns its new one.
+async fn put(cx: &Context<'_>, key: &str, value: u64, expected: u64) -> CliResult<u64> {
+    revision(key, cx.admin.put_kv(PROGRESS, key, value.to_string(), Some(expected)).await)
+}
+
+async fn queues<'a>(view: &'a View, progress: &Progress) -> CliResult<Vec<Queue<'a>>> {
     let mut found = Vec::new();
     for master in &view.old.masters {
         for (topic, config) in &master.topics {
@@ -67,7 +85,7 @@ async fn queues<'a>(cx: &Context<'_>, view: &'a View) -> CliResult<Vec<Queue<'a>
             };
             for number in config.queues() {
                 let key = format!("{}/{topic}/{number}", master.name);
-                let from = copied.get(&key).copied().unwrap_or(0);
+                let (from, revision) = progress.get(&key).copied().unwrap_or_default();
                 let mut offsets = master.stored(topic, number, from).await?;
                 if offsets.end < from {
                     // The topic was deleted and created again.
@@ -79,6 +97,7 @@ async fn queues<'a>(cx: &Context<'_>, view: &'a View) -> CliResult<Vec<Queue<'a>
                     group,
                     number,
                     key,
+                    revision,
                     offsets,
                 }));
             }
@@ -94,36 +113,64 @@ pub(super) async fn remaining(cx: &Context<'_>, view: &View) -> CliResult<Vec<Re
             .of(group)
             .count(offsets.end - offsets.start)
     };
-    Ok(queues(cx, view).await?.into_iter().map(remainder).collect())
+    Ok(queues(view, &progress(cx).await?).await?.into_iter().map(remainder).collect())
 }
 
-/// Copies dead letters for about [`ROUND_TIME`].
-pub(super) async fn copy(cx: &Context<'_>, view: &View) -> CliResult {
-    let (queues, start) = (queues(cx, view).await?, Instant::now());
-    for queue in queues.iter().take_while(|_| start.elapsed() < ROUND_TIME) {
-        queue.prepare(cx, view).await?;
-        let mut next = queue.offsets.start;
-        while next < queue.offsets.end && start.elapsed() < ROUND_TIME {
-            let (letters, after) =
-                queue.master.pull((queue.topic, queue.number), next, |record| queue.letter(record)).await?;
-            for letter in letters {
-                let letter = letter.map_err(|error| {
-                    CliError::failed(format!("invalid dead letter in {}: {error}", queue.key))
-                })?;
-                queue.send(cx, view, letter).await?;
-            }
-            cx.admin.put_kv(PROGRESS, &queue.key, after.to_string(), None).await.map_err(repeatable)?;
-            next = after;
-        }
-        cx.step(
-            queue.topic,
-            format!("copied {} dead letters from {}", next - queue.offsets.start, queue.master.name),
-        );
+/// Makes the next copy examine every letter again, because a restore may have lost earlier copies.
+pub(super) async fn rewind(cx: &Context<'_>) -> CliResult {
+    for (key, (_, expected)) in progress(cx).await?.into_iter().filter(|(key, _)| key != LEASE_KEY) {
+        put(cx, &key, 0, expected).await?;
     }
     Ok(())
 }
 
+/// Copies dead letters for about [`ROUND_TIME`], unless another command has the lease.
+pub(super) async fn copy(cx: &Context<'_>, view: &View) -> CliResult {
+    let (began, progress) = (SystemClock::wall_now_ms(), progress(cx).await?);
+    let (leased_until, seen) = progress.get(LEASE_KEY).copied().unwrap_or_default();
+    // The offsets are final only if they were read after the lease had ended.
+    let queues = if began < leased_until { Vec::new() } else { queues(view, &progress).await? };
+    if queues.is_empty() {
+        return Ok(());
+    }
+    // The lease outlasts the last send. After an error it is left to expire, because that send may still take effect.
+    let (deadline, duration) = (Instant::now() + ROUND_TIME, ROUND_TIME + cx.options.message_timeout());
+    let held = put(cx, LEASE_KEY, SystemClock::wall_now_ms() + duration.as_millis() as u64, seen).await?;
+    for queue in queues.iter().take_while(|_| Instant::now() < deadline) {
+        let count = queue.copy(cx, view, deadline).await?;
+        cx.step(queue.topic, format!("copied {count} dead letters from {}", queue.master.name));
+    }
+    put(cx, LEASE_KEY, 0, held).await.map(drop)
+}
+
 impl Queue<'_> {
+    /// Returns how many letters it has copied. It begins no send after `deadline`.
+    async fn copy(&self, cx: &Context<'_>, view: &View, deadline: Instant) -> CliResult<u64> {
+        self.prepare(cx, view).await?;
+        let (mut next, mut expected) = (self.offsets.start, self.revision);
+        while next < self.offsets.end && Instant::now() < deadline {
+            let letters;
+            (letters, next) =
+                self.master.pull((self.topic, self.number), next, |record| self.letter(record)).await?;
+            for letter in letters {
+                let letter = letter.map_err(|error| {
+                    CliError::failed(format!("invalid dead letter in {}: {error}", self.key))
+                })?;
+                let group = destination(view, &letter)?;
+                if self.is_copied(cx, &group, &letter).await? {
+                    continue;
+                }
+                if Instant::now() >= deadline {
+                    next = letter.offset;
+                    break;
+                }
+                self.send(&cx.broker_group(view, &group)?, letter).await?;
+            }
+            expected = put(cx, &self.key, next, expected).await?;
+        }
+        Ok(next - self.offsets.start)
+    }
+
     async fn prepare(&self, cx: &Context<'_>, view: &View) -> CliResult {
         // Older brokers create these topics write-only.
         if let Some(config) = self.master.topics.get(self.topic).filter(|config| config.perm & READ == 0) {
@@ -180,26 +227,23 @@ impl Queue<'_> {
             .any(|copy| copy.properties.get(ORIGINAL) == Some(&letter.original)))
     }
 
-    /// Stores a letter where its topic is, which a redrive needs, unless it is there already.
-    async fn send(&self, cx: &Context<'_>, view: &View, letter: Letter) -> CliResult {
-        let holders = view
-            .copies(&letter.origin)
-            .into_iter()
-            .filter(|(_, copy)| copy.is_writable())
-            .map(|(group, _)| group.to_owned());
-        let group = holders.chain(view.new.inventory.open_to_topics(&Scope::Default)).next();
-        let group = group.ok_or_else(|| CliError::unavailable("no broker group takes sends"))?;
-        // Only the batch after the stored offset can have been interrupted.
-        let is_new =
-            letter.offset >= self.offsets.start + PULL_BATCH || !self.is_copied(cx, &group, &letter).await?;
-        if is_new {
-            let sent = cx.broker_group(view, &group)?.call(letter.send).await;
-            let (key, next) = (&self.key, letter.offset + 1);
-            let remedy = format!(
-                "to leave this dead letter behind, run `mqadmin kv put -s {PROGRESS} -k '{key}' -v {next}`"
-            );
-            sent.map_err(|error| if error.may_pass() { error } else { error.with_note(&remedy) })?;
-        }
-        Ok(())
+    async fn send(&self, broker_group: &Server, letter: Letter) -> CliResult {
+        let (key, next) = (&self.key, letter.offset + 1);
+        let remedy = format!(
+            "to leave this dead letter behind, run `mqadmin kv put -s {PROGRESS} -k '{key}' -v {next}`"
+        );
+        let sent = broker_group.call(letter.send).await;
+        sent.map(drop).map_err(|error| if error.may_pass() { error } else { error.with_note(&remedy) })
     }
+}
+
+/// Returns the broker group for a letter. A redrive needs its topic there.
+fn destination(view: &View, letter: &Letter) -> CliResult<String> {
+    let holders = view
+        .copies(&letter.origin)
+        .into_iter()
+        .filter(|(_, copy)| copy.is_writable())
+        .map(|(group, _)| group.to_owned());
+    let group = holders.chain(view.new.inventory.open_to_topics(&Scope::Default)).next();
+    group.ok_or_else(|| CliError::unavailable("no broker group takes sends"))
 }

@@ -21,6 +21,8 @@ use crate::options::GlobalOptions;
 use crate::output;
 
 const RETRY_TOPICS: &str = "retry topics";
+pub(super) const NEXT_STEPS: &str = "give gRPC clients their new address, stop RocketMQ's brokers, \
+     give the other applications theirs, then run `mqadmin migrate leave`";
 
 pub(super) async fn run(options: &GlobalOptions, change: &Change) -> CliResult {
     let cx = &Context::new(options, &change.security, change.dry_run)?;
@@ -35,17 +37,16 @@ pub(super) async fn run(options: &GlobalOptions, change: &Change) -> CliResult {
         }
         if !is_adopted || catalog::is_behind(view) {
             catalog::adopt(cx, view).await?;
-            check::unmeasured(&view.old).await?.iter().filter(|_| !is_adopted).for_each(output::warning);
+        }
+        if !is_adopted {
+            check::unmeasured(&view.old).await?.iter().for_each(output::warning);
             is_adopted = true;
         }
         verify(cx, view, topics).await
     };
     round::repeat(cx, ("finishing", change.within), round).await?;
     if !cx.dry_run {
-        output::note(
-            "finished; next: give gRPC clients their new address, stop RocketMQ's brokers, \
-             give the other applications theirs, then run `mqadmin migrate leave`",
-        );
+        output::note(format!("finished; next: {NEXT_STEPS}"));
     }
     Ok(())
 }
@@ -107,7 +108,7 @@ fn retry_topics(view: &View) -> impl Iterator<Item = String> {
 }
 
 /// A broker creates every retry topic with both permissions.
-fn opening(view: &View) -> Move {
+pub(super) fn opening(view: &View) -> Move {
     let permissions = view.old.masters.iter().map(|master| (master.name.clone(), READ | WRITE)).collect();
     Move { stage: Stage::Opening, permissions, ..Move::default() }
 }

@@ -1,11 +1,11 @@
 //! `migrate start` and `migrate leave`: join RocketMQ's name servers, and withdraw from them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
-use mq_remoting::migration::{Direction, Kind, MEASUREMENTS, Remainder, Source, Stage};
+use mq_remoting::migration::{Direction, Kind, MEASUREMENTS, Move, Remainder, Source, Stage};
 use mq_runtime::host_port::split_list;
 
 use super::context::{Context, View};
@@ -13,7 +13,7 @@ use super::report::Report;
 use super::rocketmq::RocketMq;
 use super::round::{self, Verdict};
 use super::store::{Store, repeatable};
-use super::{Change, backlog, catalog, check, dead_letters, finish, routes};
+use super::{Change, backlog, catalog, check, dead_letters, finish, resume, routes};
 use crate::error::{CliError, CliResult};
 use crate::options::{GlobalOptions, address_list, time_limit};
 use crate::output;
@@ -47,12 +47,16 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
     }
     let known = if store.is_started { source.route_refresh_ms } else { DEFAULT_ROUTE_REFRESH_MS };
     source.route_refresh_ms = route_refresh.map_or(known, |time| time.as_millis() as u64);
-    let mut view = cx.view_of(&source).await?;
+    let mut view = View { store, ..cx.view_of(&source).await? };
+    resume::finish_without_brokers(&view, &mut source);
     // After `finish`, RocketMQ's brokers may have stopped.
-    let is_finished = source.finished;
-    if !is_finished {
+    if !source.finished {
         check::require_ready(cx, &view).await?;
     }
+    if view.store.is_suspended() {
+        resume::reconcile(cx, &mut view, &mut source).await?;
+    }
+    let is_finished = source.finished;
     source.raftmq_cluster = cx.cluster_name().await?;
     source.masters.extend(view.old.masters.iter().map(|master| master.name.clone()));
     let groups = Vec::from_iter(view.new.inventory.groups.keys().cloned()).join(", ");
@@ -62,6 +66,7 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
         cx.step(&groups, format!("would register at {name_servers}"));
         return Ok(());
     }
+    dead_letters::rewind(cx).await?;
     view.store.put_source(&cx.admin, source).await?;
     let round = async |view: &mut View| {
         let mut other = view.unknown();
@@ -93,7 +98,7 @@ pub(crate) struct Leave {
 
 pub(super) async fn leave(options: &GlobalOptions, Leave { force, change }: &Leave) -> CliResult {
     let cx = &Context::new(options, &change.security, change.dry_run)?;
-    let store = Store::read(&cx.admin).await?;
+    let mut store = Store::read(&cx.admin).await?;
     if !store.is_started {
         cx.step("migration", "there is none");
         return Ok(());
@@ -112,8 +117,8 @@ pub(super) async fn leave(options: &GlobalOptions, Leave { force, change }: &Lea
     };
     if !force {
         round::repeat(cx, ("leaving", change.within), round).await?;
-    } else if !cx.dry_run {
-        delete_state(cx, &store).await?;
+    } else {
+        abandon(cx, &mut store).await?;
     }
     if !cx.dry_run {
         await_withdrawal(cx, &store.source).await?;
@@ -121,6 +126,36 @@ pub(super) async fn leave(options: &GlobalOptions, Leave { force, change }: &Lea
     let verb = if cx.dry_run { "would leave" } else { "left" };
     cx.step("migration", format!("{verb} {}", store.source.name_servers.join(", ")));
     Ok(())
+}
+
+/// Deletes the state without RocketMQ's help, and names the permissions that only the operator can then restore.
+async fn abandon(cx: &Context<'_>, store: &mut Store) -> CliResult {
+    let topics = if store.source.finished { BTreeMap::new() } else { store.topics.clone() };
+    for (topic, state) in &topics {
+        let changed = state
+            .permissions
+            .iter()
+            .filter(|(master, original)| state.rocketmq_permission(master, **original) != **original);
+        for (master, original) in changed {
+            output::warning(format!(
+                "topic {topic} stays closed on {master}, where its permission was {original}"
+            ));
+        }
+        // A release that is stored may not have taken effect.
+        if state.ordered && state.direction == Direction::Forward && !cx.dry_run {
+            let released = Move { held: false, ..state.clone() };
+            store.put_topic(&cx.admin, topic, released.clone()).await?;
+            routes::enforce_on_raftmq(&cx.cluster().await?, topic, &released).await?;
+        }
+        if state.held && state.direction == Direction::Forward {
+            let verb = if cx.dry_run { "would release" } else { "released" };
+            cx.step(topic, format!("{verb} the held messages, which may overtake those on RocketMQ"));
+        }
+    }
+    if !store.source.finished && store.source.retry_topics.is_some() {
+        output::warning("the retry topics may stay closed on RocketMQ, where their permission was 6");
+    }
+    if cx.dry_run { Ok(()) } else { delete_state(cx, store).await }
 }
 
 async fn await_withdrawal(cx: &Context<'_>, source: &Source) -> CliResult {
@@ -142,13 +177,13 @@ async fn await_withdrawal(cx: &Context<'_>, source: &Source) -> CliResult {
 
 /// While one of these runs, applications cannot have changed their address safely.
 fn running_brokers(view: &View) -> Report {
-    let text = "still running; stop RocketMQ's brokers, then change the applications' address";
+    let text = format!("still running; {}", finish::NEXT_STEPS);
     let listed = view.old.name_servers.iter().flat_map(|(_, info)| &info.brokers);
     let running = BTreeSet::from_iter(
         listed.filter(|(_, data)| data.cluster != view.store.source.raftmq_cluster).map(|(name, _)| name),
     );
     let mut other =
-        Vec::from_iter(running.into_iter().map(|name| Remainder::new(Kind::Route, text).on(name)));
+        Vec::from_iter(running.into_iter().map(|name| Remainder::new(Kind::Route, &text).on(name)));
     if view.old.name_servers.is_empty() {
         other.push(Remainder::new(
             Kind::Unknown,

@@ -15,6 +15,7 @@ mod moving;
 mod pending;
 mod remote;
 mod report;
+mod resume;
 mod rocketmq;
 mod round;
 mod routes;

@@ -108,7 +108,7 @@ impl Request<'_> {
             }
             if let Some((topic, _)) = topics.iter().find(|(_, state)| state.direction != self.direction) {
                 return Err(CliError::rejected(format!(
-                    "another command has turned the move of topic {topic}"
+                    "another command has reversed the move of topic {topic}"
                 )));
             }
             if catalog::is_behind(view) {
@@ -150,15 +150,18 @@ impl Request<'_> {
             }
         }
         for (topic, state) in &mut topics {
+            if state.stage == Stage::Announced {
+                state.permissions = view.old.permissions(topic);
+            }
             let ordered = self.is_ordered(view, topic, state, orderly.get(topic));
             state.ordered = ordered.map_err(|reason| CliError::usage(format!("topic {topic} {reason}")))?;
-            let (had_moved, turns_while_closing) =
+            let (had_moved, reverses_while_closing) =
                 (state.has_moved(), state.stage == Stage::Closing && state.direction != self.direction);
-            *state = stages::turn(state, self.direction)
+            *state = stages::reverse(state, self.direction)
                 .map_err(|reason| CliError::rejected(format!("topic {topic}: {reason}")))?;
             state.pause |= *pause && state.ordered;
             state.abandoned.extend(abandon.iter().cloned());
-            if state.ordered && (state.stage <= Stage::Reading || turns_while_closing) {
+            if state.ordered && (state.stage <= Stage::Reading || reverses_while_closing) {
                 limit_masters(view, topic, state, had_moved)?;
             }
         }

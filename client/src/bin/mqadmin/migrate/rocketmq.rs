@@ -24,7 +24,7 @@ const V5_1_4: i32 = 441;
 const READER_GROUP: &str = "TOOLS_CONSUMER";
 /// A pull with this flag carries its subscription, and commits no offset.
 const PULL_WITH_SUBSCRIPTION: u32 = 4;
-pub(super) const PULL_BATCH: u64 = 32;
+const PULL_BATCH: u64 = 32;
 
 pub(super) struct RocketMq {
     /// Those that responded, with the brokers that they list.
@@ -161,6 +161,11 @@ impl RocketMq {
     pub(super) fn groups(&self) -> BTreeSet<&str> {
         let names = self.masters.iter().flat_map(|master| master.groups.keys()).map(String::as_str);
         names.filter(|name| !is_system_group(name)).collect()
+    }
+
+    /// Returns a topic's permission on each master.
+    pub(super) fn permissions(&self, topic: &str) -> BTreeMap<String, u32> {
+        self.copies(topic).map(|(master, copy)| (master.name.clone(), copy.perm)).collect()
     }
 
     pub(super) fn copies<'a>(

@@ -228,7 +228,11 @@ pub(super) async fn enforce(
     topics: &mut BTreeMap<String, Move>,
 ) -> CliResult<bool> {
     let mut has_changed = false;
-    for (topic, state) in topics.iter_mut().filter(|(_, state)| state.stage > Stage::Announced) {
+    for (topic, state) in topics {
+        if state.stage == Stage::Announced {
+            state.permissions = view.old.permissions(topic);
+            continue;
+        }
         for (master, copy) in view.old.copies(topic) {
             let original = *state.permissions.entry(master.name.clone()).or_insert(copy.perm);
             // Producers may have seen a master that somebody has opened or added.
@@ -239,7 +243,8 @@ pub(super) async fn enforce(
         view.store.put_topic(&cx.admin, topic, state.clone()).await?;
         if !routes::is_enforced(view, topic, state) {
             view.store.confirm(&cx.admin, topic).await?;
-            routes::enforce(view, topic, state).await?;
+            routes::enforce_on_raftmq(&view.new, topic, state).await?;
+            routes::enforce_on_rocketmq(&view.old, topic, state, false).await?;
             has_changed = true;
         }
     }

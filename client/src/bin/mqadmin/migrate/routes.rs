@@ -1,6 +1,7 @@
 //! Gives a topic the permissions of its stage, and reads them back from every name server.
 
 use futures::future::join_all;
+use mq_client::admin::cluster::Cluster;
 use mq_protocol::cluster::TopicInfo;
 use mq_protocol::plan::{INHERIT, Plan, READ, Step, WRITE};
 use mq_remoting::listings::{MASTER_ID, QueueData, Route};
@@ -58,10 +59,11 @@ pub(super) async fn enforce_on_rocketmq(old: &RocketMq, topic: &str, state: &Mov
 }
 
 /// Returns the steps that hold or release the copy of an ordered topic on RaftMQ.
-fn holds(view: &View, topic: &str, state: &Move) -> Vec<Step> {
+fn holds(new: &Cluster, topic: &str, state: &Move) -> Vec<Step> {
     let is_readable = !(state.held && state.direction == Direction::Forward);
-    let copies = view
-        .copies(topic)
+    let copies = new
+        .inventory
+        .topic(&name(topic))
         .into_iter()
         .filter(|(_, copy)| state.ordered && (copy.permission & READ != 0) != is_readable);
     copies.map(|(group, copy)| Step::permit(group, &name(topic), copy.permission ^ READ)).collect()
@@ -69,14 +71,14 @@ fn holds(view: &View, topic: &str, state: &Move) -> Vec<Step> {
 
 /// Returns whether the brokers of both clusters have the permissions of the stage.
 pub(super) fn is_enforced(view: &View, topic: &str, state: &Move) -> bool {
-    holds(view, topic, state).is_empty()
+    holds(&view.new, topic, state).is_empty()
         && wanted(&view.old, topic, state).iter().all(|(_, copy, permission)| copy.perm == *permission)
 }
 
-pub(super) async fn enforce(view: &View, topic: &str, state: &Move) -> CliResult {
-    let plan = Plan { name: name(topic), steps: holds(view, topic, state), ..Plan::default() };
-    view.new.execute(vec![plan.clone()], |_| true, &|_, _| Ok(plan.clone()), &|| {}).await.check("topic")?;
-    enforce_on_rocketmq(&view.old, topic, state, false).await
+pub(super) async fn enforce_on_raftmq(new: &Cluster, topic: &str, state: &Move) -> CliResult {
+    let plan = Plan { name: name(topic), steps: holds(new, topic, state), ..Plan::default() };
+    new.execute(vec![plan.clone()], |_| true, &|_, _| Ok(plan.clone()), &|| {}).await.check("topic")?;
+    Ok(())
 }
 
 /// Returns the masters that would take a topic's sends without the migration, with their write queues.
@@ -125,7 +127,7 @@ pub(super) async fn compare(
     for (master, copy, permission) in &masters {
         found.check(&master.name, "the broker", Some(copy.perm), *permission);
     }
-    for step in holds(view, topic, state) {
+    for step in holds(&view.new, topic, state) {
         found.remaining.push(
             Remainder::new(Kind::Route, "the read permission has not changed yet").on(&step.broker_group),
         );

@@ -120,7 +120,7 @@ fn growth(state: &mut Move, backlog: &Backlog, times: Times) -> Option<Remainder
 }
 
 /// Returns the state that moves a topic in `direction` from the routes that it has now.
-pub(super) fn turn(state: &Move, direction: Direction) -> Result<Move, String> {
+pub(super) fn reverse(state: &Move, direction: Direction) -> Result<Move, String> {
     let stage = match state.stage {
         _ if state.direction == direction => return Ok(state.clone()),
         Stage::Announced => return Ok(state.clone()),
@@ -129,7 +129,7 @@ pub(super) fn turn(state: &Move, direction: Direction) -> Result<Move, String> {
         Stage::Opening => Stage::Opening,
         Stage::Switched | Stage::Drained if !state.held => Stage::Reading,
         Stage::Switched | Stage::Drained => {
-            return Err("both sides may have unconsumed messages, so turning now would reorder them; complete the current move first".to_owned());
+            return Err("both sides may have unconsumed messages, so reversing now would reorder them; complete the current move first".to_owned());
         }
     };
     Ok(Move {

@@ -35,6 +35,11 @@ impl Store {
         Some(Self::read(admin).await?).filter(|store| store.is_started).ok_or_else(missing)
     }
 
+    /// Returns whether the cluster has been restored since the last `start`.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.is_started && self.source.name_servers.is_empty()
+    }
+
     pub(super) async fn put_source(&mut self, admin: &Admin, source: Source) -> CliResult {
         if source != self.source {
             self.put(admin, SOURCE_KEY.to_owned(), &source).await?;
@@ -81,7 +86,7 @@ fn conflict(key: &str) -> CliError {
     CliError::unavailable(format!("another command has changed {key}"))
 }
 
-fn revision(key: &str, change: Result<KvChange, AdminError>) -> CliResult<u64> {
+pub(super) fn revision(key: &str, change: Result<KvChange, AdminError>) -> CliResult<u64> {
     match change.map_err(repeatable)? {
         KvChange::Done { revision, .. } => Ok(revision),
         KvChange::Conflict { .. } => Err(conflict(key)),

@@ -39,15 +39,15 @@ fn switched() -> Move {
 }
 
 #[test]
-fn turning_at_any_time_keeps_an_unordered_topic_open_and_never_opens_an_ordered_one_twice() {
+fn reversing_at_any_time_keeps_an_unordered_topic_open_and_never_opens_an_ordered_one_twice() {
     for ordered in [false, true] {
         let forward = run(Move { ordered, ..Move::default() }, |_| seen(0, &[]));
         for (second, state) in forward.iter().enumerate().skip(1) {
-            let Ok(turned) = turn(state, Direction::Back) else {
+            let Ok(reversed) = reverse(state, Direction::Back) else {
                 assert!(state.held && state.stage == Stage::Switched);
                 continue;
             };
-            let states = [&forward[..=second], &run(turned, |_| seen(0, &[]))].concat();
+            let states = [&forward[..=second], &run(reversed, |_| seen(0, &[]))].concat();
             for pair in states.windows(2) {
                 // Either side may change first.
                 let [before, after] = [&pair[0], &pair[1]].map(permissions);
