@@ -37,8 +37,8 @@ impl Traffic {
     fn start(cluster: &Cluster, topic: &'static str, producer: &Path, consumer: &Path) -> Self {
         let (group, options) =
             if topic.starts_with("fifo") { ("ordered", "--message-group account") } else { ("workers", "") };
-        // The first release advances its sends only when it reads a line or has a full window. With a window above
-        // `BACKLOG_MAX`, it and the feeder could wait for each other.
+        // The first release blocks on its input without yielding, so after some 55 lines its sends stall until its window
+        // is full. With a window above `BACKLOG_MAX`, it and the feeder would wait for each other.
         let send = format!("send --topic {topic} --in-flight {} {options}", BACKLOG_MAX / 2);
         let receive =
             format!("receive --topic {topic} --group {group} --follow --invisible {INVISIBLE_SECONDS}s");
