@@ -144,7 +144,7 @@ def finish_causes(run: Run) -> str:
         new.migrate("move", "--all", "--unordered", "--within", "3m")
         expect_equal(f"what remains after {step.__name__}", causes(new.status()), [])
     new.migrate("finish")
-    expect(new.status()["finished"], "the migration is not finished")
+    expect(new.status()["finished"] and "finished" in new.mqadmin("migrate", "status").stderr, "the migration is not finished")
     new.migrate("leave", *WITHIN, status=UNAVAILABLE)
     new.migrate("leave", "--force")
     wait_until("RaftMQ to unregister", lambda: old.route(TOPIC).keys() == old.masters.keys())
@@ -178,7 +178,9 @@ def move_causes(run: Run) -> str:
         for kind in held:
             expect_cause(report, kind, topic=kind)
     expect(new.migrate("leave", *WITHIN, status=None).status != 0, "leave ended an unfinished migration")
-    new.migrate("move", "--topic", "backlog", "--unordered", "--abandon", "backlog-group", "--within", "2m")
+    warnings = new.migrate("move", "--all", "--unordered", "--abandon", "backlog-group", "--until", "switched").stderr
+    expect("1 unconsumed messages of backlog-group" in warnings, f"no warning counts the abandoned messages: {warnings}")
+    new.migrate("move", "--topic", "backlog", "--within", "2m")
     expect_equal("the stage without the abandoned group", new.stages()["backlog"], "drained")
     progress = new.mqadmin("--json", "consumerProgress").stdout
     expect("nothing-group" in progress and '"backlog"' not in progress, f"only the abandoned group should be unsubscribed: {progress}")

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from case import Run, case, expect, expect_equal, wait_until
 from cases_finish import GROUP, MASTER, TOPIC, WITHIN, expect_cause
-from mqadmin import UNAVAILABLE
+from mqadmin import UNAVAILABLE, Mqadmin
 from raftmq import RaftMQ
 from rocketmq import RocketMQ
 
@@ -96,7 +96,10 @@ def due_messages(run: Run) -> str:
 def forced_leave(run: Run) -> str:
     """RocketMQ is lost while a topic is held."""
     new = start(run)
-    new.migrate("move", "--all", "--ordered", "--until", "switched")
+    moving = new.migrate("move", "--all", "--ordered", "--until", "switched")
+    expect("if interrupted" in moving.stderr and "held topics" in new.migrate("status").stderr, "no warning names the hold")
+    error = Mqadmin(run, new.source)("-n", new.source.address, "migrate", "status", status=UNAVAILABLE).stderr
+    expect("not RocketMQ's" in error, f"the error does not suspect the address: {error}")
     leader = writable_broker(new)
     message = leader.send(TOPIC, b"held")
     for server in (*new.source.masters.values(), *new.source.name_servers):

@@ -133,5 +133,6 @@ def restore_after_move(run: Run) -> str:
     new.migrate("start", status=UNAVAILABLE)
     new.migrate("start", "--forget-broker", MASTER)
     expect_equal("the writable brokers without RocketMQ's", writers(old, TOPIC), homes)
+    new.migrate("back", "--all", status=REJECTED)
     new.migrate("leave")
     return "followed a later `back`, and rejoined without RocketMQ's broker"

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from applications import CLIENTS, FAST_CLIENTS, Application, ClientError
 from case import DEADLINE_S, Failure, Run, expect, wait_until
-from history import MILLISECOND, Delivery, History, Send
+from history import MILLISECOND, SECOND, Delivery, History, Send
 from rocketmq import APPLICATION, RocketMQ
 
 T = TypeVar("T")
@@ -233,6 +233,8 @@ class Load:
                 problems.append(f"{topic.name}: {count} {name}, first: {next(anomaly['text'] for anomaly in anomalies if anomaly['name'] == name)}")
             if failed and not topic.is_ordered and not kills:
                 problems.append(f"{topic.name}: {len(failed)} failed sends, first: {failed[0].body}: {failed[0].error}")
+            for send in [] if topic.is_ordered else failed:
+                print(f"{topic.name}: {send.body} failed at {time.ctime(send.start / SECOND)}: {send.error}")
             kind = "ordered" if topic.is_ordered else "unordered"
             figures = {"acknowledged sends": len(history.acknowledged()), "deliveries": len(history.deliveries),
                        f"failed {kind} sends": len(failed), f"{kind} duplicates": history.duplicates()}

@@ -45,6 +45,9 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
     let stages = listing(params, &["Topic", "Stage", "Remaining", "Measured"], rows, keys, row)?;
     let body = html! {
         div.notices {
+            @if topics.values().any(|state| state.held) {
+                p.notice.warn { "The held topics deliver no new messages until their move completes. If no command is running, repeat it." }
+            }
             p.notice.plain {
                 "Registered at " (source.name_servers.join(", ")) ". "
                 @if source.finished { "Finished. Once RocketMQ's brokers have stopped and all applications have their new address, run " code { "mqadmin migrate leave" } "." }

@@ -191,6 +191,11 @@ pub(super) async fn run(options: &GlobalOptions, arguments: &Check, is_standalon
                 Vec::from_iter(init.iter().map(word)).join(" ")
             ))?;
         }
+        if is_standalone {
+            output::note(
+                "no RaftMQ cluster was compared; once it runs, repeat the check with -n, as NAMESRV_ADDR is not used",
+            );
+        }
     }
     if errors == 0 {
         Ok(())

@@ -46,6 +46,20 @@ pub(super) fn name(name: &str) -> Name {
     (String::new(), name.to_owned())
 }
 
+/// Fails unless RaftMQ's name servers respond. Both systems take their address from the same option and variable.
+pub(super) async fn require_name_servers(options: &GlobalOptions) -> CliResult {
+    let admin = options.admin()?;
+    if !admin.has_name_servers() {
+        return Err(CliError::usage("RaftMQ's name servers store the migration; name them with -n"));
+    }
+    match Store::read(&admin).await {
+        Err(error) if error.may_pass() => {
+            Err(error.with_note("-n and NAMESRV_ADDR must name RaftMQ's name servers, not RocketMQ's"))
+        }
+        result => result.map(drop),
+    }
+}
+
 impl Pools {
     pub(super) fn new(options: &GlobalOptions, security: &SourceSecurity) -> CliResult<Self> {
         Ok(Self { name_servers: Pool::new(options, None, None), brokers: security.pool(options)? })
@@ -59,9 +73,6 @@ impl<'a> Context<'a> {
         dry_run: bool,
     ) -> CliResult<Self> {
         let (admin, (credentials, tls)) = (options.admin()?, options.security.loaded());
-        if !admin.has_name_servers() {
-            return Err(CliError::usage("RaftMQ's name servers store the migration; name them with -n"));
-        }
         let raftmq = Pool::new(options, credentials.as_ref().map(Credentials::keys), tls.clone());
         Ok(Self {
             options,

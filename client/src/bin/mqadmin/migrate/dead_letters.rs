@@ -108,7 +108,7 @@ async fn queues<'a>(view: &'a View, progress: &Progress) -> CliResult<Vec<Queue<
 
 pub(super) async fn remaining(cx: &Context<'_>, view: &View) -> CliResult<Vec<Remainder>> {
     let remainder = |Queue { master, group, offsets, .. }| {
-        Remainder::new(Kind::DeadLetters, "for `finish` to copy")
+        Remainder::new(Kind::DeadLetters, "not copied yet")
             .on(&master.name)
             .of(group)
             .count(offsets.end - offsets.start)

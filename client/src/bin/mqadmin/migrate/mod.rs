@@ -71,6 +71,9 @@ impl MigrateCommand {
 }
 
 pub(crate) async fn run(options: &GlobalOptions, command: &MigrateCommand) -> CliResult {
+    if !command.is_standalone(options) {
+        context::require_name_servers(options).await?;
+    }
     match command {
         MigrateCommand::Check(arguments) => {
             check::run(options, arguments, command.is_standalone(options)).await

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use mq_remoting::migration::{Direction, Move, Stage};
 
 use super::context::{Context, View, name};
 use super::report::Report;
 use super::round::{self, Verdict};
-use super::{Change, catalog, check, consumers, finish, routes, stages};
+use super::{Change, backlog, catalog, check, consumers, finish, routes, stages};
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::output;
@@ -28,12 +28,13 @@ pub(crate) struct Forward {
 }
 
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("topics").required(true)))]
 pub(crate) struct Selection {
     /// Topics, separated by commas
-    #[arg(short = 't', long, value_name = "NAME", value_delimiter = ',', required_unless_present = "all")]
+    #[arg(short = 't', long, value_name = "NAME", value_delimiter = ',', group = "topics")]
     topic: Vec<String>,
     /// All topics
-    #[arg(long, conflicts_with = "topic")]
+    #[arg(long, group = "topics")]
     all: bool,
     /// Reject sends to ordered topics for two route refreshes, which also keeps the order of keys that producers share
     #[arg(long)]
@@ -41,7 +42,8 @@ pub(crate) struct Selection {
     /// Stage at which to stop
     #[arg(long, value_name = "STAGE", default_value = "drained")]
     until: Goal,
-    /// Consumer groups that no longer read these topics, separated by commas. They lose their backlog and retries there
+    /// Consumer groups that no longer read these topics, separated by commas. The move does not wait for their backlog
+    /// and retries, which are lost to them
     #[arg(long, value_name = "GROUP", value_delimiter = ',')]
     abandon: Vec<String>,
     #[command(flatten)]
@@ -93,6 +95,11 @@ impl Request<'_> {
             topics.retain(|topic, _| {
                 begun.as_ref().map_or_else(|| self.selects(topic), |begun| begun.contains_key(topic))
             });
+            if view.store.source.finished && view.old.has_stopped() {
+                return Err(CliError::rejected(
+                    "the migration is finished, and RocketMQ's brokers have stopped",
+                ));
+            }
             if !view.unknown().is_empty() {
                 return Ok((Verdict::Waiting, Report::unknown(&view.store, &topics, view.unknown())));
             }
@@ -145,7 +152,7 @@ impl Request<'_> {
         let mut orderly = BTreeMap::new();
         if !new.is_empty() {
             check::require_movable(view, &new).await?;
-            if self.ordered.is_none() || self.selection.all {
+            if self.ordered != Some(true) {
                 orderly = consumers::orderly(&view.old, &new).await?;
             }
         }
@@ -155,6 +162,11 @@ impl Request<'_> {
             }
             let ordered = self.is_ordered(view, topic, state, orderly.get(topic));
             state.ordered = ordered.map_err(|reason| CliError::usage(format!("topic {topic} {reason}")))?;
+            if let Some(group) = orderly.get(topic).filter(|_| !state.ordered) {
+                output::warning(format!(
+                    "topic {topic} moves unordered, although {group} consumes it in order"
+                ));
+            }
             let (had_moved, reverses_while_closing) =
                 (state.has_moved(), state.stage == Stage::Closing && state.direction != self.direction);
             *state = stages::reverse(state, self.direction)
@@ -167,6 +179,9 @@ impl Request<'_> {
         }
         if *pause && topics.values().all(|state| !state.ordered) {
             return Err(CliError::usage("--pause applies to ordered topics, and none is selected"));
+        }
+        if !abandon.is_empty() {
+            warn_of_abandoned(cx, view, &topics, abandon).await?;
         }
         Ok(topics)
     }
@@ -241,6 +256,37 @@ impl Request<'_> {
         }
         Ok(())
     }
+}
+
+/// Names what `groups` lose. The stored stages do not abandon them yet, so their messages still count.
+async fn warn_of_abandoned(
+    cx: &Context<'_>,
+    view: &View,
+    topics: &BTreeMap<String, Move>,
+    groups: &[String],
+) -> CliResult {
+    let connected = consumers::connected(&view.old).await?;
+    let topics = Vec::from_iter(topics.iter().map(|(topic, state)| (topic.as_str(), state)));
+    for (topic, backlog) in backlog::measure(cx, view, &topics).await? {
+        for group in groups {
+            let own =
+                backlog.remaining.iter().filter(|remainder| remainder.consumer_group.as_ref() == Some(group));
+            if let count @ 1.. = own.filter_map(|remainder| remainder.messages).sum::<u64>() {
+                output::warning(format!(
+                    "topic {topic}: --abandon gives up {count} unconsumed messages of {group}"
+                ));
+            }
+            if connected
+                .get(group.as_str())
+                .is_some_and(|members| members.subscription_table.contains_key(&topic))
+            {
+                output::warning(format!(
+                    "topic {topic}: {group} still reads it, and can miss messages if it is abandoned"
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Handles name servers that change the masters of an ordered topic only one after another. Producers that find no queue

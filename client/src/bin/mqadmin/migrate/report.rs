@@ -11,6 +11,7 @@ use mq_runtime::clock::SystemClock;
 use serde_json::json;
 
 use super::context::Context;
+use super::stages::needs_backlog;
 use super::store::Store;
 use crate::error::{CliError, CliResult};
 use crate::{output, printable};
@@ -74,18 +75,19 @@ impl Report {
         }
     }
 
-    pub(super) fn failure(&self) -> CliError {
-        let consequence = if self.states().any(|state| state.stage == Stage::Closing) {
-            ". Until then, sends to the closing topics can fail"
-        } else if self.states().any(|state| state.held) {
-            ". Until then, the held topics deliver no new messages"
+    /// Describes what the applications lack while no command runs.
+    pub(super) fn disruption(&self) -> Option<&'static str> {
+        if self.states().any(|state| state.stage == Stage::Closing) {
+            Some("sends to the closing topics can fail")
         } else {
-            ""
-        };
-        CliError::unavailable(format!(
-            "not complete ({}); repeat the command to continue{consequence}",
-            self.summary()
-        ))
+            self.states().any(|state| state.held).then_some("the held topics deliver no new messages")
+        }
+    }
+
+    pub(super) fn failure(&self, is_stuck: bool) -> CliError {
+        let advice = if is_stuck { "complete the moves first" } else { "repeat the command to continue" };
+        let disruption = self.disruption().map(|text| format!(". Until then, {text}")).unwrap_or_default();
+        CliError::unavailable(format!("not complete ({}); {advice}{disruption}", self.summary()))
     }
 
     pub(super) async fn publish(&self, cx: &Context<'_>) -> CliResult {
@@ -134,7 +136,9 @@ impl Report {
             let mut texts = remaining.iter().map(|remainder| printable::text(remainder.to_string()));
             rows.push(vec![
                 printable::text(topic),
-                state.to_string(),
+                state.abandoned.iter().fold(state.to_string(), |text, group| {
+                    format!("{text}, abandoned {}", printable::text(group))
+                }),
                 texts.next().unwrap_or_else(|| "-".to_owned()),
             ]);
             rows.extend(texts.map(|text| vec![String::new(), String::new(), text]));
@@ -144,6 +148,15 @@ impl Report {
                 .iter()
                 .map(|other| vec!["-".to_owned(), "-".to_owned(), printable::text(other.to_string())]),
         );
-        if rows.is_empty() { Ok(()) } else { output::table(&["TOPIC", "STAGE", "REMAINING"], rows) }
+        if !rows.is_empty() {
+            output::table(&["TOPIC", "STAGE", "REMAINING"], rows)?;
+        }
+        let mut moving = self.topics.values().filter(|(state, _)| needs_backlog(state));
+        if moving.any(|(_, remaining)| remaining.iter().any(|remainder| remainder.kind == Kind::Backlog)) {
+            output::note(
+                "if a group with a backlog is stopped, start it, or give up its messages with --abandon GROUP",
+            );
+        }
+        Ok(())
     }
 }

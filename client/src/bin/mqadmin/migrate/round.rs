@@ -10,7 +10,7 @@ use super::context::{Context, View};
 use super::report::Report;
 use super::stages::{self, Observation, Times};
 use super::store::Store;
-use super::{backlog, catalog, consumers, dead_letters, routes};
+use super::{backlog, catalog, consumers, dead_letters, finish, routes};
 use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::progress::Progress;
@@ -71,7 +71,11 @@ pub(super) async fn repeat(
                     "the held topics deliver no new messages until their move runs without --until",
                 );
             }
-            return if verdict == Verdict::Done { Ok(()) } else { Err(report.failure()) };
+            return if verdict == Verdict::Done {
+                Ok(())
+            } else {
+                Err(report.failure(verdict == Verdict::Stuck))
+            };
         }
         progress.set_detail(report.summary());
         if verdict == Verdict::Waiting && printed.elapsed() >= REPORT_INTERVAL {
@@ -215,6 +219,11 @@ pub(super) async fn advance(
             cx.step(topic, &next);
             is_changing = true;
         }
+        if next.held && !state.held {
+            output::warning(format!(
+                "topic {topic} delivers no new messages until its move completes; if interrupted, repeat it"
+            ));
+        }
         report.topics.insert(topic.clone(), (next, waits));
     }
     let verdict = if is_done { Verdict::Done } else { Verdict::Waiting };
@@ -277,5 +286,14 @@ pub(super) async fn status(cx: &Context<'_>) -> CliResult {
     };
     drop(progress);
     report.publish(cx).await?;
+    if let Some(disruption) = report.disruption() {
+        output::warning(format!("{disruption}; if no `move` or `back` is running, repeat it"));
+    }
+    if store.source.finished {
+        output::note(match report.of_topics().next().is_none() && report.other.is_empty() {
+            true => format!("finished; next: {}", finish::NEXT_STEPS),
+            false => "repeat `mqadmin migrate finish` before you stop RocketMQ's brokers".to_owned(),
+        });
+    }
     if report.is_unknown() { Err(CliError::unavailable("the status is incomplete")) } else { Ok(()) }
 }

@@ -31,7 +31,8 @@ impl Store {
     }
 
     pub(super) async fn started(admin: &Admin) -> CliResult<Self> {
-        let missing = || CliError::not_found("no migration has started; run `mqadmin migrate start`");
+        let missing =
+            || CliError::not_found("no migration is in progress; `mqadmin migrate start` begins one");
         Some(Self::read(admin).await?).filter(|store| store.is_started).ok_or_else(missing)
     }
 
