@@ -332,6 +332,7 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
     for (offset, delay_level) in [(0, -1), (1, 18)] {
         client.send_back("own", client.pull("own", "jobs", offset).expect("a message").0, delay_level);
     }
+    wait_until("the first is a dead letter", || admin("dead-letter list -g own")["pending"] == 1);
     // An orderly consumer stores a copy instead, which becomes a dead letter if it has too many retries.
     client.send("%RETRY%own", "UNIQ_KEY=COPY TAGS=red RETRY_TOPIC=jobs", "j=17 l=16");
     let commit = "consumerGroup=own topic=jobs queueId=0 commitOffset=2";
@@ -346,7 +347,7 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
     assert_eq!(admin("dead-letter redrive -g own --all")["redriven"], 2);
     assert_eq!(admin("consumerProgress -g own -t jobs")["lag"], 2);
     assert_eq!(client.pull("other", "jobs", 2), None);
-    assert_eq!(client.pull("own", "jobs", 3).expect("the second redriven message").1, 0);
+    assert_eq!(client.pull("own", "jobs", 3).expect("the copy").1, 0);
     let (offset, retries) = client.pull("own", "jobs", 2).expect("the redriven message");
     assert_eq!(retries, 0);
     client.send_back("own", offset, -1);
