@@ -5,6 +5,7 @@
 pub mod command;
 
 use std::io::IoSlice;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -118,4 +119,17 @@ fn copy_prefix(fs: &dyn FileSystem, segment: &Segment, end: LogOffset, to: &Path
         file.write_at(&[IoSlice::new(&bytes)], at - segment.base.0)?;
     }
     file.sync_all()
+}
+
+/// Checks that this user owns the directory. Files of another user would keep the server from starting.
+#[doc(hidden)]
+pub fn check_owner(data: &Path) -> Result<(), String> {
+    let owner = data.metadata().map_err(|error| format!("{}: {error}", data.display()))?.uid();
+    match rustix::process::geteuid().as_raw() {
+        user if user == owner => Ok(()),
+        user => Err(format!(
+            "{} belongs to user {owner}, not {user}; run this command as its owner",
+            data.display()
+        )),
+    }
 }

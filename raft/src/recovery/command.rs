@@ -99,7 +99,7 @@ impl ForceRecover<'_> {
 /// # Errors
 /// Describes the problem.
 pub fn check_owner(data: &Path) -> Result<(), String> {
-    mq_store::rollback::command::check_owner(data)
+    mq_store::rollback::check_owner(data)
 }
 
 impl Recovery {

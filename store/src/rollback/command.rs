@@ -1,14 +1,13 @@
 //! The servers' `accept-data-loss` command.
 
 use std::error::Error;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Args;
 
-use super::Rollback;
+use super::{Rollback, check_owner};
 use crate::dump::data_dir::{DumpError, find_groups};
 use crate::{DataLock, OsFileSystem, StoreError};
 
@@ -67,18 +66,5 @@ impl Arguments {
             saved.display()
         );
         Ok(())
-    }
-}
-
-/// Checks that this user owns the directory. Files of another user would keep the server from starting.
-#[doc(hidden)]
-pub fn check_owner(data: &Path) -> Result<(), String> {
-    let owner = data.metadata().map_err(|error| format!("{}: {error}", data.display()))?.uid();
-    match rustix::process::geteuid().as_raw() {
-        user if user == owner => Ok(()),
-        user => Err(format!(
-            "{} belongs to user {owner}, not {user}; run this command as its owner",
-            data.display()
-        )),
     }
 }
