@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use mq_store::commit_log::Covered;
 use mq_store::fs::{CrashingFs, Failure};
-use mq_store::{EntryId, FileSystem, LostTail};
+use mq_store::{CommitLog, EntryId, FileSystem, GroupFiles, LostTail, StoreError};
 
-use crate::support::{GROUP, append, entry, open, segment, truncate};
+use crate::support::{GROUP, append, config, entry, open, segment, truncate};
 
 /// Creates a synced log whose last batch holds entries 1 to 3, and returns that batch's offsets.
 fn written() -> (CrashingFs, std::ops::Range<u64>) {
@@ -99,4 +100,18 @@ fn a_second_corruption_at_the_same_offset_gets_its_own_copy() {
         let copy = Path::new(GROUP).join(format!("raft/corrupt-{:020}{suffix}", batch.start));
         assert!(fs.exists(&copy).expect("listed"), "{copy:?}");
     }
+}
+
+/// After a snapshot is installed, all of its frames are purged.
+#[test]
+fn purged_frames_that_a_checkpoint_covers_are_not_truncated() {
+    let (fs, batch) = written();
+    let (log, last) = (open(Arc::new(fs.clone())).expect("opens").log, EntryId::new(1, 3));
+    log.purge(last, Box::new(drop));
+    log.stop();
+    fs.flip_bit(&segment(0), batch.start + 20, 3);
+    let files = Arc::new(GroupFiles::open(Arc::new(fs.kill()), Path::new(GROUP)).expect("opens"));
+    let covered = Covered { last, end: Some((log.end(), log.chain_at_end())) };
+    let error = CommitLog::open_covered(files, config(), Some(covered)).expect_err("needs a repair");
+    assert!(matches!(error, StoreError::Damaged { from, .. } if from.0 == batch.start), "{error}");
 }

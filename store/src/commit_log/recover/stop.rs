@@ -133,7 +133,9 @@ impl Recovery<'_> {
 
     fn ends_below_checkpoint(&self) -> Option<EntryId> {
         let end = self.tail.index.last().map(|l| l.index).max(self.tail.purged.map(|p| p.index));
-        self.checkpointed.filter(|c| end.is_none_or(|end| end < c.index))
+        // Purged frames still hold messages, and the next frame continues their offsets and chain.
+        let lacks_frames = self.covered_end.is_some_and(|(end, _)| self.tail.end < end);
+        self.checkpointed.filter(|c| lacks_frames || end.is_none_or(|end| end < c.index))
     }
 
     /// Fails if the log ends before its checkpoint, which means that acknowledged entries were lost. The
