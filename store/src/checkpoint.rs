@@ -338,6 +338,8 @@ impl StateStore {
     fn remove_checkpoint(&self, path: &Path) -> Result<(), StoreError> {
         let tmp = with_tmp(path);
         self.fs.rename(path, &tmp)?;
+        // Otherwise a power cut could leave a part of it under its old name.
+        self.fs.sync_dir(&self.dir)?;
         remove_path(self.fs.as_ref(), &tmp)
     }
 }

@@ -126,6 +126,10 @@ fn acknowledged_checkpoint_survives_power_loss_at_any_step() {
         }
         let node = open(&fs).expect("opens after any crash");
         assert!(check(&node) >= acknowledged);
+        for name in fs.read_dir(&group("state")).expect("lists") {
+            let has_record = fs.exists(&group("state").join(&name).join("record")).expect("readable");
+            assert!(has_record, "{name} is half deleted, which a start reports as corruption");
+        }
     }
     assert!(crashes > 100 || seeds(300).len() == 1, "only {crashes} runs crashed during an operation");
 }
