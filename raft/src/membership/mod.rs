@@ -35,6 +35,7 @@ use crate::witness;
 pub(crate) const MEMBERS_MAX: usize = 16;
 /// Timeout of one invite request, which includes an fsync.
 const INVITE_TIMEOUT: Duration = Duration::from_secs(2);
+const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node that was added.
@@ -135,15 +136,20 @@ impl LeaderView {
         Ok(members)
     }
 
+    /// Returns whether a data voter leaves a group whose witness may have deleted entries because that voter had them.
+    fn drops_copy(&self, members: &Members) -> bool {
+        witness::count(members) > 0
+            && witness::data_voters(members).count() < witness::data_voters(&self.members).count()
+    }
+
     /// Checks that the data voters of `members` hold what its witnesses do not.
     fn check_copies(&self, members: &Members) -> Result<(), MemberError> {
         let (witnesses, voters) = (witness::count(members), members.voter_ids().count());
         check_witnesses(witnesses, voters).map_err(MemberError::Refused)?;
         let data: Vec<_> = witness::data_voters(members).collect();
-        if witnesses == 0 || data.len() >= witness::data_voters(&self.members).count() {
+        if !self.drops_copy(members) {
             return Ok(());
         }
-        // A witness may have deleted entries because the leaving voter had them.
         let current = data.iter().filter(|id| self.is_caught_up(**id)).count();
         match data.len().min(voters / 2 + 1) {
             needed if current < needed => Err(MemberError::Refused(format!(
@@ -214,6 +220,9 @@ impl Reconfiguration<'_> {
     pub(crate) async fn step(&self, step: Step, deadline: Instant) -> Result<LogIndex, MemberError> {
         let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
         let members = view.validate(step.clone())?;
+        if view.drops_copy(&members) {
+            await_copies(&running.raft, &members, view.last, deadline).await?;
+        }
         if let Step::Promote(id) = step
             && witness::count(&members) > 0
         {
@@ -450,6 +459,23 @@ impl Reconfiguration<'_> {
         }
         Ok(())
     }
+}
+
+/// Waits until `members` need no witness for the entries up to `last`. A member that counts as caught up may lack some.
+async fn await_copies(
+    raft: &Raft,
+    members: &Members,
+    last: u64,
+    deadline: Instant,
+) -> Result<(), MemberError> {
+    let wait = raft.wait(Some(deadline.saturating_duration_since(Instant::now()).min(COPY_TIMEOUT)));
+    let copied =
+        wait.metrics(|metrics| witness::held_by_data_voters(metrics, members) >= Some(last), "copies");
+    copied.await.map(drop).map_err(|_| {
+        MemberError::Refused(format!(
+            "too few of the remaining data members have entry {last}; retry when they have caught up"
+        ))
+    })
 }
 
 /// Returns the leader's view and the log id of its membership, or `None` if this node is not the leader.

@@ -51,15 +51,17 @@ pub(crate) fn count(members: &Members) -> usize {
 
 /// Returns, on the leader, the index up to which the log is as safe without the witnesses as with them.
 pub(crate) fn replicated_index(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
-    let replication = metrics.replication.as_ref()?;
-    let held = |members: &Members| {
-        let matched = data_voters(members).map(|id| Some(replication.get(&id)?.as_ref()?.index)).collect();
-        held_by_quorum(matched, members.voter_ids().count())
-    };
     // The removal of a data member may be rolled back until it is committed, and so may an entry.
-    held(metrics.membership_config.membership())
-        .min(held(metrics.committed_membership_config.membership()))
+    held_by_data_voters(metrics, metrics.membership_config.membership())
+        .min(held_by_data_voters(metrics, metrics.committed_membership_config.membership()))
         .min(metrics.local_committed.map(|id| id.index))
+}
+
+/// Returns, on the leader, the index that a quorum's worth of the data voters of `members`, or all of them, have synced.
+pub(crate) fn held_by_data_voters(metrics: &RaftMetrics<TypeConfig>, members: &Members) -> Option<u64> {
+    let replication = metrics.replication.as_ref()?;
+    let matched = data_voters(members).map(|id| Some(replication.get(&id)?.as_ref()?.index)).collect();
+    held_by_quorum(matched, members.voter_ids().count())
 }
 
 fn held_by_quorum(mut matched: Vec<Option<u64>>, voters: usize) -> Option<u64> {
