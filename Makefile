@@ -8,7 +8,7 @@ export RUSTC_WRAPPER ?= $(CURDIR)/deploy/rustc-wrapper
 FILE ?= Cargo.lock
 PREFIX ?= /usr/local
 
-.PHONY: help setup setup-build build release programs dist install demo demo-migrate test test-all check fix long matrices bench bench-long down
+.PHONY: help setup setup-build build release programs dist install demo demo-migrate test test-all check fix simulate long matrices bench bench-long down
 
 # Link-time optimisation takes minutes per binary.
 test test-all matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
@@ -24,6 +24,7 @@ help:
 	@echo "make test STAGES=...    only these stages: $$(bash .ci/stages --list)"
 	@echo "make check              formatting, linters, documentation and Rust tests"
 	@echo "make fix                formats the code and applies clippy's fixes"
+	@echo "make simulate [ARGS=]   runs a Raft group under random faults in a deterministic simulation"
 	@echo "make long               long-running tests; resumes after an interruption"
 	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
 	@echo "make bench [ARGS=...]   measures RaftMQ beside NATS, RocketMQ and Kafka (options: bench/README.md)"
@@ -83,6 +84,10 @@ check:
 fix: setup-build
 	cargo fmt --all
 	$(WITH_ENV) cargo clippy --workspace --all-targets --features mq-bench/mqbench --fix --allow-dirty --allow-staged -- -D warnings
+
+simulate: setup-build
+	@$(WITH_ENV) cargo build --workspace --example mqsim --locked
+	@$(WITH_ENV) exec "$$CARGO_TARGET_DIR/debug/examples/mqsim" $(or $(ARGS),search --time-limit 1m)
 
 long:
 	@bash .ci/stages long

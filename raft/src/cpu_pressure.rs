@@ -1,9 +1,9 @@
 //! Detects that the CPUs are the limit, from the time that the calling thread waits for one.
 
 use std::cell::Cell;
+use std::fs::File;
+use std::io::Read as _;
 use std::time::{Duration, Instant};
-
-use rustix::fs::{Mode, OFlags};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -21,10 +21,8 @@ impl Times {
     }
 
     fn of_this_thread() -> Option<Self> {
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-        let file = rustix::fs::open("/proc/thread-self/schedstat", flags, Mode::empty()).ok()?;
         let mut text = [0; 64];
-        let len = rustix::io::read(file, &mut text).ok()?;
+        let len = File::open("/proc/thread-self/schedstat").ok()?.read(&mut text).ok()?;
         Self::parse(str::from_utf8(&text[..len]).ok()?)
     }
 

@@ -200,7 +200,7 @@ impl Writer {
     }
 
     fn sync(&self, segment: &Segment) -> Result<()> {
-        if seeded::skips_sync(&self.shared.files) {
+        if seeded::skips_sync(&self.shared) {
             return Ok(());
         }
         match segment.file.sync_data() {

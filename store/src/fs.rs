@@ -22,7 +22,7 @@ use std::sync::Arc;
 use crate::error::Result;
 
 #[cfg(any(test, feature = "testkit"))]
-pub use crashing::{CrashingFs, Failure};
+pub use crashing::{CrashingFs, Failure, Interceptor};
 pub use os::OsFileSystem;
 #[cfg(any(test, feature = "testkit"))]
 pub use recording::{Event, Journal, Op, RecordingFs};

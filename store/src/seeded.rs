@@ -156,15 +156,15 @@ mod selection {
         CHOSEN.load(Ordering::Relaxed) == bug as u8
     }
 
-    /// Records whether the frames being appended came from another member.
+    /// Makes every log of the process count as a follower's, for tests without Raft.
     pub fn set_following(following: bool) {
         FOLLOWING.store(following, Ordering::Relaxed);
     }
 
     /// Returns whether the writer should skip syncing a batch.
-    pub(crate) fn skips_sync(files: &crate::GroupFiles) -> bool {
-        let following = FOLLOWING.load(Ordering::Relaxed);
-        let witness = has(Bug::WitnessSkipsSync) && files.meta().is_some_and(|meta| meta.witness);
+    pub(crate) fn skips_sync(log: &crate::commit_log::Shared) -> bool {
+        let following = FOLLOWING.load(Ordering::Relaxed) || log.following.load(Ordering::Relaxed);
+        let witness = has(Bug::WitnessSkipsSync) && log.files.meta().is_some_and(|meta| meta.witness);
         has(Bug::NobodySyncs) || (has(Bug::FollowerReportsEarly) && following) || witness
     }
 }
@@ -185,7 +185,7 @@ mod selection {
     pub const fn set_following(_: bool) {}
 
     #[inline(always)]
-    pub(crate) const fn skips_sync(_: &crate::GroupFiles) -> bool {
+    pub(crate) const fn skips_sync(_: &crate::commit_log::Shared) -> bool {
         false
     }
 }

@@ -49,8 +49,6 @@ pub(crate) async fn watch(owner: Arc<dyn Owner>, transport: Arc<Transport>) {
         let elapsed = last_poll.elapsed();
         last_poll = Instant::now();
         let age = stall.poll(log.oldest_unflushed(), elapsed);
-        #[cfg(feature = "testkit")]
-        let age = age.min(*transport.disk_stall_cap.lock());
         cx.endpoint.set_disk_hung(age > TRANSFER_AFTER);
         // A node that left the network must restart, even if the disk recovers.
         if age > FAIL_AFTER || (disconnected && age < DISCONNECT_AFTER) {

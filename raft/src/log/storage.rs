@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures::Stream;
 use mq_store::commit_log::{CommitLog, FlushCallback, FrameKind};
-use mq_store::{EntryId, LogIndex, StoreError, seeded};
+use mq_store::{EntryId, LogIndex, StoreError};
 use mq_store::{GroupFiles, GroupMeta};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
@@ -294,7 +294,6 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let encode = if self.is_witness { witness::entry::wrap } else { std::convert::identity };
         let frames: Vec<_> = entries.into_iter().map(Entry::into_append).map(encode).collect();
         self.persist_joined().await?;
-        seeded::set_following(frames.iter().any(|frame| frame.expected_head_crc.is_some()));
         let times = frames.iter().map(|frame| &frame.entry).rev().find(|e| e.kind == FrameKind::Items);
         let times = times.map(|entry| (entry.id(), entry.store_time, entry.lease_time));
         let fatal = self.fatal.clone();

@@ -46,8 +46,6 @@ pub struct Transport {
     sockets: Sockets,
     pub(crate) peers: Arc<Peers>,
     pub(crate) faults: Arc<Faults>,
-    #[cfg(feature = "testkit")]
-    pub(crate) disk_stall_cap: Mutex<Duration>,
     running: Mutex<Option<Running>>,
 }
 
@@ -115,8 +113,6 @@ impl Transport {
         Ok(Arc::new(Self {
             peers: Arc::new(Peers::new(handle.clone(), tls)),
             faults: Arc::default(),
-            #[cfg(feature = "testkit")]
-            disk_stall_cap: Mutex::new(Duration::MAX),
             handle,
             address,
             groups,

@@ -329,13 +329,6 @@ impl Cluster {
         }
     }
 
-    /// Limits the length of a disk stall as the running members' watchdogs see it, which holds back their later stages.
-    pub fn cap_disk_stall(&self, cap: Duration) {
-        for transport in self.members.iter().filter_map(|member| member.transport.as_ref()) {
-            *transport.disk_stall_cap.lock() = cap;
-        }
-    }
-
     /// Removes all link faults.
     pub fn heal(&self) {
         for member in &self.members {

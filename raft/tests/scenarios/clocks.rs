@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::RaftGroup;
 use mq_raft::testkit::{Cluster, Options};
 use mq_runtime::clock::{Clock, ManualClock};
 use mq_store::commit_log::FrameKind;
 use mq_store::{LogIndex, Term};
 
-use crate::support::soon;
+use crate::support::{simulated, soon};
 
 const HOUR: i64 = 3_600_000;
 const START_MS: u64 = 1_800_000_000_000;
@@ -72,7 +73,7 @@ fn assert_monotonic(times: &[(u64, u64)]) {
 }
 
 /// The leader's wall clock strobes by an hour in both directions.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time() {
     let data_dir = tempfile::tempdir().expect("a directory");
     let (mut cluster, time, clocks) = cluster(data_dir.path(), Options::steady()).await;
@@ -99,7 +100,7 @@ async fn strobing_leader_clock_affects_neither_leadership_nor_lease_and_due_time
 }
 
 /// Clocks are skewed by 0, +5 s and -5 s while leadership moves repeatedly under load.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn store_and_lease_time_are_monotonic_across_leaders_with_skewed_clocks() {
     let data_dir = tempfile::tempdir().expect("a directory");
     let (mut cluster, time, clocks) = cluster(data_dir.path(), Options::default()).await;
@@ -175,7 +176,7 @@ fn lead_over(cluster: &Cluster, leader: u64) -> impl Fn(&RaftGroup) -> u128 + us
 }
 
 /// A jump would end the invisible durations of that term early.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_leads() {
     let data_dir = tempfile::tempdir().expect("a directory");
     let mut cluster = Cluster::started(3, data_dir.path().into(), Options::default()).await.expect("starts");
@@ -200,7 +201,7 @@ async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_leads()
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn lease_time_does_not_jump_when_a_member_that_outlived_the_quorum_votes() {
     let data_dir = tempfile::tempdir().expect("a directory");
     let mut cluster = Cluster::started(3, data_dir.path().into(), Options::default()).await.expect("starts");

@@ -3,18 +3,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::ProposeError;
 use mq_raft::testkit::{Cluster, Options};
-use mq_timing::{speed_bound, speed_bounds};
 use parking_lot::{Condvar, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::hooked_fs::{Hook, HookedFs};
-use crate::support::{soon, steady_unless_timed};
-
-/// A stall at which the disk counts as hung, but the node stays on the network.
-const HUNG: Duration = Duration::from_secs(3);
+use crate::support::simulated;
 
 /// Blocks file syncs while the disk is set to hang.
 #[derive(Debug, Default)]
@@ -49,12 +46,10 @@ async fn gated_cluster(options: Options) -> (tempfile::TempDir, Vec<Arc<Gate>>, 
     (dir, gates, cluster)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn leader_with_hung_disk_transfers_leadership() {
-    let (_dir, gates, mut cluster) = gated_cluster(steady_unless_timed()).await;
+    let (_dir, gates, mut cluster) = gated_cluster(Options::default()).await;
     let (leader, term) = cluster.leader().await;
-    // The leader keeps sending heartbeats, so only a transfer can replace it.
-    cluster.cap_disk_stall(HUNG);
     let gate = &gates[usize::try_from(leader - 1).expect("fits in usize")];
     gate.set(true);
     let hung_at = Instant::now();
@@ -64,11 +59,7 @@ async fn leader_with_hung_disk_transfers_leadership() {
     assert!(result.is_err(), "acknowledged before the local disk had it: {result:?}");
     let (next, newer) = cluster.leader_after(term).await;
     assert_ne!(next, leader);
-    assert!(
-        hung_at.elapsed() < speed_bound(Duration::from_secs(5)),
-        "transferred after {:?}",
-        hung_at.elapsed()
-    );
+    assert!(hung_at.elapsed() < Duration::from_secs(5), "transferred after {:?}", hung_at.elapsed());
     cluster.propose(next, newer, b"next").await.expect("acknowledged by the other two");
     let items = cluster.member(next).applied.items();
     assert_eq!(items, ["in flight", "next"], "an entry on two members is committed");
@@ -77,16 +68,11 @@ async fn leader_with_hung_disk_transfers_leadership() {
 }
 
 /// Heartbeat responses wait for the disk only if it hangs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() {
     let (_dir, gates, mut cluster) = gated_cluster(Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let others = (1..=3).filter(|id| *id != leader);
-    // A follower that campaigned after a stall of the machine would hang on storing its vote.
-    for id in others.clone() {
-        cluster.group(id).step_aside().await;
-    }
-    cluster.cap_disk_stall(Duration::ZERO);
     let others: Vec<_> = others.map(|id| &gates[usize::try_from(id - 1).expect("fits in usize")]).collect();
     others.iter().for_each(|gate| gate.set(true));
     let hung_at = Instant::now();
@@ -94,33 +80,16 @@ async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() 
     // Wait twice the lease without any flush.
     let slow = tokio::time::timeout(Duration::from_millis(1_200), &mut in_flight).await;
     assert!(slow.is_err(), "acknowledged without a quorum: {slow:?}");
-    let deadline = Instant::now() + speed_bound(Duration::from_millis(400));
-    // A stall can use up the lease. Only responses that do not wait for the disk can renew it.
-    while let Err(error) = cluster.group(leader).read_barrier(deadline).await {
-        assert!(!speed_bounds() && Instant::now() < deadline, "slow follower disks block reads: {error:?}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    cluster.cap_disk_stall(HUNG);
+    let deadline = Instant::now() + Duration::from_millis(400);
+    cluster.group(leader).read_barrier(deadline).await.expect("slow follower disks do not block reads");
     tokio::time::sleep((hung_at + Duration::from_millis(3_400)).saturating_duration_since(Instant::now()))
         .await;
-    let deadline = soon();
-    let rejected = loop {
-        let result = cluster.propose_within(leader, term, b"rejected", Duration::from_millis(400)).await;
-        // The watchdog does not count the time for which its process stalled.
-        let has_lease = matches!(result, Err(ProposeError::Unknown(_) | ProposeError::Busy { .. }));
-        if !has_lease || speed_bounds() || Instant::now() > deadline {
-            break result;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    };
+    let rejected = cluster.propose_within(leader, term, b"rejected", Duration::from_millis(400)).await;
     assert!(
         matches!(rejected, Err(ProposeError::NoQuorum)),
         "hung disks do not count towards the quorum: {rejected:?}"
     );
-    assert!(
-        hung_at.elapsed() < speed_bound(Duration::from_secs(5)),
-        "rejected before the followers leave the network"
-    );
+    assert!(hung_at.elapsed() < Duration::from_secs(5), "rejected before the followers leave the network");
     others.iter().for_each(|gate| gate.set(false));
     let outcome = in_flight.await;
     assert!(outcome.as_ref().map_or_else(|error| !error.certainly_not_stored(), |_| true), "{outcome:?}");
@@ -128,7 +97,7 @@ async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() 
 }
 
 /// Even without a transfer target, the Raft port closes after 5 s and the process exits after 10 s.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let gate = Arc::new(Gate::default());
@@ -143,7 +112,7 @@ async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
     let result = cluster.propose(1, term, b"in flight");
     let result = tokio::time::timeout(Duration::from_millis(100), result).await;
     assert!(result.is_err(), "acknowledged with a hung disk: {result:?}");
-    let limit = speed_bound(Duration::from_secs(15));
+    let limit = Duration::from_secs(15);
     let (mut closed_after, mut stopped_after, mut bytes) = (None, None, [0; 256]);
     while stopped_after.is_none() && hung_at.elapsed() < limit {
         if closed_after.is_none() && TcpStream::connect(&address).await.is_err() {
@@ -155,11 +124,11 @@ async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
     let closed_after = closed_after.expect("the Raft port closes before the group stops");
     let stopped_after = stopped_after.expect("the group stops");
     assert!(
-        closed_after > Duration::from_secs(4) && closed_after < speed_bound(Duration::from_secs(7)),
+        closed_after > Duration::from_secs(4) && closed_after < Duration::from_secs(7),
         "port closed after {closed_after:?}"
     );
     assert!(
-        stopped_after > Duration::from_secs(9) && stopped_after < speed_bound(Duration::from_secs(13)),
+        stopped_after > Duration::from_secs(9) && stopped_after < Duration::from_secs(13),
         "stopped after {stopped_after:?}"
     );
     // Read the HTTP/2 SETTINGS frame, then the end of the stream.

@@ -3,44 +3,38 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options};
 use mq_runtime::clock::{Clock, ManualClock, SystemClock};
-use mq_timing::speed_bounds;
 
-use crate::support::{shorten_timers, steady_unless_timed};
+use crate::support::{shorten_timers, simulated};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dead_leader_is_replaced_before_the_election_timeout() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let options = steady_unless_timed();
+    let options = Options::default();
     let timer_failover = options.timers.election_max + options.timers.election_min;
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let last = cluster.propose_anywhere(b"before").await;
     cluster.applied(last.id.index.0).await;
-    // A fast election gives way to the timers if its confirmations take over 100 ms.
-    let (mut fast, rounds) = (0, if speed_bounds() { 3 } else { 10 });
-    for _ in 0..rounds {
+    for _ in 0..3 {
         let (leader, term) = cluster.leader().await;
         let killed = Instant::now();
         cluster.kill(leader).await;
         cluster.leader_after(term).await;
-        fast += u32::from(killed.elapsed() < timer_failover);
-        if fast == 2 {
-            break;
-        }
+        assert!(killed.elapsed() < timer_failover, "replaced after {:?}", killed.elapsed());
         cluster.start(leader).await.expect("restart");
         let again = cluster.propose_anywhere(b"again").await;
         cluster.applied(again.id.index.0).await;
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    assert!(fast >= 2, "{fast} of {rounds} failovers were faster than {timer_failover:?}");
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn graceful_shutdown_transfers_leadership_first() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let options = steady_unless_timed();
+    let options = Options::default();
     let timer_failover = options.timers.election_max + options.timers.election_min;
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
@@ -57,7 +51,7 @@ async fn graceful_shutdown_transfers_leadership_first() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn times_are_monotonic_and_lease_time_continues_across_failover() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let clock = Arc::new(ManualClock::new(SystemClock.wall_ms()));
@@ -91,7 +85,7 @@ async fn times_are_monotonic_and_lease_time_continues_across_failover() {
 }
 
 /// The old leader rejects writes from the start of a transfer until the next election.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn writes_resume_when_the_target_of_a_transfer_is_cut_off() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =

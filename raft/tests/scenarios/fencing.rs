@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Lost, ProposeError, RaftGroup};
 use mq_store::{EncodedItem, Term};
-use mq_timing::{speed_bound, speed_bounds};
 
-use crate::support::soon;
+use crate::support::{simulated, soon};
 
 /// Records every (term, leader) pair that a member reports.
 async fn record_leaders(group: RaftGroup, stop: Arc<AtomicBool>) -> Vec<(Term, u64)> {
@@ -26,7 +26,7 @@ async fn record_leaders(group: RaftGroup, stop: Arc<AtomicBool>) -> Vec<(Term, u
     seen
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn no_term_has_two_leaders_across_partitions() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
@@ -60,7 +60,7 @@ async fn no_term_has_two_leaders_across_partitions() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn proposal_for_an_old_term_is_rejected_by_a_reelected_leader() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
@@ -87,14 +87,14 @@ async fn proposal_for_an_old_term_is_rejected_by_a_reelected_leader() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn without_quorum_proposals_fail_with_typed_errors() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     cluster.isolate(leader);
-    let end = Instant::now() + speed_bound(Duration::from_secs(3));
+    let end = Instant::now() + Duration::from_secs(3);
     let mut rejected = false;
     while Instant::now() < end && !rejected {
         let item = EncodedItem::new(1, 0, 1, &[b"lost"]);
@@ -102,10 +102,6 @@ async fn without_quorum_proposals_fail_with_typed_errors() {
         match cluster.group(leader).propose(term, vec![item], deadline).await {
             Ok(proposed) => panic!("acknowledged without a majority: {proposed:?}"),
             Err(ProposeError::NoQuorum) => rejected = true,
-            // The deadline passed before the proposal entered a frame.
-            Err(ProposeError::Busy { .. }) if !speed_bounds() => {
-                tokio::time::sleep(Duration::from_millis(10)).await
-            }
             Err(error) => {
                 assert_eq!(error, ProposeError::Unknown(Lost::Deadline), "proposed before the lease expired")
             }
@@ -122,7 +118,7 @@ async fn without_quorum_proposals_fail_with_typed_errors() {
 }
 
 /// A leader that was paused and deposed finds such responses in its sockets when it resumes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn responses_to_requests_sent_before_a_read_do_not_confirm_it() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =

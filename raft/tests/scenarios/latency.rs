@@ -1,19 +1,18 @@
 //! Each timer profile keeps its leader, and replaces a dead one, at the round trips it is documented for.
-//! They have a job of their own: `.ci/job latency`.
 
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::Timers;
 use mq_raft::testkit::{Cluster, Options};
 use mq_store::Term;
-use mq_timing::{speed_bound, speed_bounds};
 
-use crate::support::soon;
+use crate::support::simulated;
 
 /// Returns whether the leader of `term` stays for five idle seconds and then serves a read and a write.
 async fn stays_leader(cluster: &Cluster, leader: u64, term: Term) -> bool {
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let deadline = Instant::now() + speed_bound(Duration::from_secs(3));
+    let deadline = Instant::now() + Duration::from_secs(3);
     cluster.views().iter().all(|(_, view)| view.term == term)
         && cluster.group(leader).read_barrier(deadline).await.is_ok()
         && cluster.propose_anywhere(b"second").await.id.term == term
@@ -29,19 +28,8 @@ async fn assert_stable_and_fails_over(timers: Timers, round_trip: Duration) {
         cluster.start(id).await.expect("starts");
     }
     cluster.propose_anywhere(b"first").await;
-    // A stall of the machine ends one term, whereas timers that are too short for the link end every term.
-    let deadline = soon();
-    let (leader, term) = loop {
-        let (leader, term) = cluster.leader().await;
-        if stays_leader(&cluster, leader, term).await {
-            break (leader, term);
-        }
-        assert!(
-            !speed_bounds() && Instant::now() < deadline,
-            "unstable in term {term}: {:?}",
-            cluster.views()
-        );
-    };
+    let (leader, term) = cluster.leader().await;
+    assert!(stays_leader(&cluster, leader, term).await, "unstable in term {term}: {:?}", cluster.views());
 
     cluster.kill(leader).await;
     cluster.leader_after(term).await;
@@ -49,17 +37,17 @@ async fn assert_stable_and_fails_over(timers: Timers, round_trip: Duration) {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn default_timers_work_at_40_ms() {
     assert_stable_and_fails_over(Timers::lan(), Duration::from_millis(40)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn default_timers_work_at_100_ms() {
     assert_stable_and_fails_over(Timers::lan(), Duration::from_millis(100)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn wan_timers_work_at_250_ms() {
     assert_stable_and_fails_over(Timers::wan(), Duration::from_millis(250)).await;
 }

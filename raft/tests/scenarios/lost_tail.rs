@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{Fatal, MemberError};
 use mq_store::GroupFiles;
@@ -12,7 +13,7 @@ use mq_store::fs::replaced::copy_dir;
 use mq_store::rollback::Rollback;
 use tempfile::TempDir;
 
-use crate::support::{shorten_timers, until};
+use crate::support::{shorten_timers, simulated, until};
 
 const MESSAGE: &[u8] = &[b'M'; 2_000];
 /// Longer than an election takes with the test timers.
@@ -98,7 +99,7 @@ async fn assert_recovers(mut cluster: Cluster, with_message: bool) {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn the_group_waits_for_the_only_intact_copy() {
     let cases = [Fault::BodyByte, Fault::HeaderByte, Fault::Zeroed, Fault::Torn].map(async |fault| {
         let (_dir, mut cluster, [a, b, c]) = one_intact_copy(fault).await;
@@ -113,7 +114,7 @@ async fn the_group_waits_for_the_only_intact_copy() {
     futures::future::join_all(cases).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn the_intact_copy_is_elected_without_the_third_member() {
     let cases = [Fault::BodyByte, Fault::HeaderByte, Fault::Zeroed, Fault::Torn].map(async |fault| {
         let (_dir, mut cluster, [a, b, _]) = one_intact_copy(fault).await;
@@ -123,7 +124,7 @@ async fn the_intact_copy_is_elected_without_the_third_member() {
     futures::future::join_all(cases).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_corrupt_last_entry_that_a_checkpoint_covers_is_repaired_by_the_same_start() {
     let (_dir, mut cluster, [a, b, _]) =
         started(3, Options { checkpoint_every: Some(1), ..Options::steady() }).await;
@@ -167,7 +168,7 @@ async fn waiting_for_a_repair(position: Position) -> (TempDir, Cluster, [u64; 3]
     (dir, cluster, [a, b, c])
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn corruption_that_is_not_truncated_waits_for_the_intact_copy() {
     let cases = POSITIONS.map(async |position| {
         let (_dir, mut cluster, [a, b, _]) = waiting_for_a_repair(position).await;
@@ -183,7 +184,7 @@ async fn corruption_that_is_not_truncated_waits_for_the_intact_copy() {
     futures::future::join_all(cases).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_rollback_elects_without_the_intact_copy() {
     let cases = POSITIONS.map(async |position| {
         let (_dir, mut cluster, [_, b, _]) = waiting_for_a_repair(position).await;
@@ -199,7 +200,7 @@ async fn a_rollback_elects_without_the_intact_copy() {
     futures::future::join_all(cases).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_single_member_starts_with_an_old_corrupt_message_at_the_end_of_a_term() {
     let (_dir, mut cluster, _) = started(1, Options { checkpoint_every: Some(1), ..Options::steady() }).await;
     let frame = send(&cluster, 1).await;
@@ -228,7 +229,7 @@ impl mq_raft::CapacityCheck for RejectAppends {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn fast_election_also_waits_for_the_intact_copy() {
     let (_dir, mut cluster, [a, b, c]) = started(3, Options::steady()).await;
     cluster.group(c).set_capacity_check(std::sync::Arc::new(RejectAppends));
@@ -250,7 +251,7 @@ async fn fast_election_also_waits_for_the_intact_copy() {
     assert_recovers(cluster, true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_write_torn_on_every_member_needs_no_operator() {
     for members in [1, 3] {
         let (_dir, mut cluster, [a, b, c]) = started(members, Options::steady()).await;
@@ -264,7 +265,7 @@ async fn a_write_torn_on_every_member_needs_no_operator() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_single_member_with_a_corrupt_tail_waits_for_an_operator() {
     let (_dir, mut cluster, _) = started(1, Options::steady()).await;
     assert!(matches!(cluster.group(1).accept_data_loss().await, Err(MemberError::Refused(_))));
@@ -279,7 +280,7 @@ async fn a_single_member_with_a_corrupt_tail_waits_for_an_operator() {
     assert_recovers(cluster, false).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn accepting_data_loss_elects_without_the_intact_copy() {
     let (_dir, mut cluster, [_, b, c]) = one_intact_copy(Fault::BodyByte).await;
     start(&mut cluster, &[b, c]).await;
@@ -294,7 +295,7 @@ fn knows_of_accepted_loss(cluster: &Cluster, stopped: u64) -> bool {
 }
 
 /// Otherwise they could elect a leader that starts no recovery epoch.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn an_accepted_loss_is_stored_by_the_members_that_it_releases_and_their_voters() {
     let (_dir, mut cluster, [a, b, c]) = started(3, Options::steady()).await;
     cluster.kill(c).await;
@@ -317,7 +318,7 @@ async fn an_accepted_loss_is_stored_by_the_members_that_it_releases_and_their_vo
 
 /// A restored directory shows no sign of its loss. The member that still has the entries must keep them and
 /// report the conflict.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_member_that_contradicts_a_restored_majority_stops_with_a_reason() {
     let cases = [false, true].map(async |term_is_reused| {
         let (dir, mut cluster, [a, b, c]) =

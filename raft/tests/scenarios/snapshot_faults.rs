@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Timers, TransferView};
 use mq_store::{OsFileSystem, StoreError};
-use mq_timing::speed_bounds;
 
 use super::hooked_fs::{Hook, HookedFs};
 use super::purge::{options, wait_for_log_start};
@@ -17,7 +17,7 @@ use super::snapshots::{
     SEGMENT, assert_converged, assert_reused, make_lagging_follower, read_files_recursively,
     start_partial_transfer, throttled_options, wait_caught_up,
 };
-use super::support::until;
+use super::support::{simulated, until};
 
 /// Replaces the default of 30 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,14 +35,13 @@ fn transfer(cluster: &Cluster, id: u64, incoming: bool) -> Option<TransferView> 
 }
 
 /// Both ends time out and release their resources. Received data is reused after the link heals.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn partitioned_transfer_times_out_and_resumes_later() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), short_timeouts()).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
-    let started_at = Instant::now();
     start_partial_transfer(&mut cluster, follower).await;
     let progress = transfer(&cluster, follower, true).expect("running");
     assert_eq!(progress.peer, leader);
@@ -53,8 +52,7 @@ async fn partitioned_transfer_times_out_and_resumes_later() {
     })
     .await;
     cluster.isolate(follower);
-    // After a stall, the last data can be much older than the partition.
-    let silent_since = if speed_bounds() { Instant::now() } else { started_at };
+    let silent_since = Instant::now();
     let staged = || std::fs::read_dir(cluster.member(follower).config.dir.join("staging")).is_ok();
     until("the transfer times out on the follower", || transfer(&cluster, follower, true).is_none()).await;
     assert!(
@@ -76,7 +74,7 @@ async fn partitioned_transfer_times_out_and_resumes_later() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn data_received_before_a_partition_is_not_fetched_again() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
@@ -110,7 +108,7 @@ impl Hook for FullDisk {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn snapshot_on_a_full_disk_is_cleaned_up_and_retried() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
@@ -152,7 +150,7 @@ impl Hook for SlowScan {
 }
 
 /// A receiver reads its whole log before it requests the first chunk.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn offer_stays_valid_while_the_receiver_scans_its_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options {
@@ -171,7 +169,7 @@ async fn offer_stays_valid_while_the_receiver_scans_its_files() {
 }
 
 /// State files are verified before they are sent, and corruption does not prevent the transfer.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn leader_with_corrupt_checkpoints_and_lagging_follower_both_recover() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = Options { timers: Timers::test(), ..options() };

@@ -7,6 +7,20 @@ use mq_raft::Timers;
 use mq_raft::testkit::{Cluster, Options};
 use mq_timing::{DEADLINE, speed_bounds};
 
+/// Turns an async function into a test in simulated time, whose result does not depend on the machine's speed.
+macro_rules! simulated {
+    ($(#[$attribute:meta])* async fn $name:ident() $body:block) => {
+        $(#[$attribute])*
+        #[test]
+        fn $name() {
+            #[tokio::main(worker_threads = 2)]
+            async fn body() $body
+            mq_sim::scenario(body);
+        }
+    };
+}
+pub(crate) use simulated;
+
 /// Returns a deadline that only a hang exceeds.
 pub fn soon() -> Instant {
     Instant::now() + DEADLINE

@@ -3,6 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{
     CapacityCheck, CapacityExceeded, Limits, MemberError, Role, StartError, Timers, TransferError,
@@ -12,7 +13,7 @@ use tempfile::TempDir;
 
 use super::purge::{fill, options, wait_for_log_start};
 use super::snapshots::{SEGMENT, wait_caught_up};
-use super::support::{shorten_timers, soon, until};
+use super::support::{shorten_timers, simulated, soon, until};
 
 const WITNESS: u64 = 3;
 
@@ -97,7 +98,7 @@ async fn replace(cluster: &Cluster, old: u64, node: u64) {
     leader.remove(old, soon()).await.expect("removed");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn any_one_member_may_fail() {
     let (_dir, mut cluster) = pair_with(Options { timers: Timers::test(), ..options() }).await;
     for victim in [WITNESS, 1, 2, 1] {
@@ -115,7 +116,7 @@ async fn any_one_member_may_fail() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn the_witness_keeps_exactly_what_the_slave_lacks() {
     let (_dir, mut cluster) = pair_with(Options { timers: Timers::test(), ..options() }).await;
     fill(&cluster, "on both", 200).await;
@@ -127,7 +128,7 @@ async fn the_witness_keeps_exactly_what_the_slave_lacks() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn what_the_witness_acknowledged_survives_its_power_cut() {
     let fs = mq_store::fs::CrashingFs::new();
     let os = || Arc::new(mq_store::OsFileSystem) as _;
@@ -147,7 +148,7 @@ async fn what_the_witness_acknowledged_survives_its_power_cut() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_new_witness_starts_near_the_end_of_the_log() {
     let (_dir, mut cluster) = pair().await;
     fill(&cluster, "old", 100).await;
@@ -162,7 +163,7 @@ async fn a_new_witness_starts_near_the_end_of_the_log() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_new_witness_receives_the_entries_that_the_slave_lacks() {
     let (_dir, mut cluster) = pair().await;
     let (master, slave) = roles(&cluster).await;
@@ -179,7 +180,7 @@ async fn a_new_witness_receives_the_entries_that_the_slave_lacks() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_witness_that_needs_purged_entries_continues_after_them() {
     let (_dir, mut cluster) = pair().await;
     fill(&cluster, "before", 80).await;
@@ -196,7 +197,7 @@ async fn a_witness_that_needs_purged_entries_continues_after_them() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() {
     let (_dir, mut cluster) = pair().await;
     fill(&cluster, "deleted", 80).await;
@@ -227,7 +228,7 @@ async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() 
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_witness_that_is_low_on_space_stops_writes_but_not_the_replacement_of_the_slave() {
     let (_dir, mut cluster) = pair().await;
     cluster.group(WITNESS).set_capacity_check(Arc::new(Disk { accepts_entries: true }));
@@ -251,7 +252,7 @@ async fn a_witness_that_is_low_on_space_stops_writes_but_not_the_replacement_of_
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn an_uncommitted_removal_of_the_slave_releases_nothing() {
     let (_dir, mut cluster) = pair().await;
     let (master, slave) = roles(&cluster).await;
@@ -273,7 +274,33 @@ async fn an_uncommitted_removal_of_the_slave_releases_nothing() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// The witness has deleted what the master and the old slave have.
+#[apply(simulated!)]
+async fn the_slave_is_not_removed_before_its_replacement_has_its_entries() {
+    let (_dir, mut cluster) = pair().await;
+    let node = cluster.joining().await.expect("starts");
+    let (master, slave) = roles(&cluster).await;
+    let leader = cluster.group(master).clone();
+    let added = leader.add_learner("b4", &cluster.address(node), soon()).await.expect("added");
+    wait_flushed(&cluster, node, added.index.0).await;
+    cluster.group(node).set_capacity_check(Arc::new(Disk { accepts_entries: false }));
+    for _ in 0..100 {
+        cluster.propose_anywhere(&[1; 4_000]).await;
+    }
+    wait_for_log_start(&cluster, WITNESS, SEGMENT).await;
+    leader.promote(added.id, soon()).await.expect("nearly caught up");
+    for removal in [leader.demote(slave, soon()).await, leader.remove(slave, soon()).await] {
+        let error = removal.expect_err("the master would have the only copy");
+        assert!(error.to_string().contains("remaining data members"), "{error}");
+    }
+    cluster.kill(node).await;
+    cluster.start(node).await.expect("restarts with disk space");
+    wait_flushed(&cluster, node, leader.status().last.expect("entries").0).await;
+    leader.remove(slave, soon()).await.expect("removed");
+    cluster.stop().await;
+}
+
+#[apply(simulated!)]
 async fn a_pair_grows_to_three_replicas() {
     let (_dir, mut cluster) = pair().await;
     fill(&cluster, "a", 30).await;
@@ -287,7 +314,7 @@ async fn a_pair_grows_to_three_replicas() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_witness_is_neither_a_transfer_target_nor_a_data_member_nor_a_majority() {
     let (_dir, mut cluster) = pair().await;
     let last = fill(&cluster, "a", 1).await;
@@ -317,7 +344,7 @@ async fn a_witness_is_neither_a_transfer_target_nor_a_data_member_nor_a_majority
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_witness_needs_its_feature_level() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let limits = Limits { max_feature_level: mq_protocol::feature_level::WITNESS - 1, ..Limits::default() };

@@ -38,6 +38,9 @@ pub(crate) struct Shared {
     /// Serializes recording of corrupt ranges.
     pub(super) corruption_lock: Mutex<()>,
     pub(super) on_corruption: Mutex<Option<super::corruption::CorruptionCallback>>,
+    /// Whether the last appended frames came from another member.
+    #[cfg(feature = "seeded-bugs")]
+    pub(crate) following: std::sync::atomic::AtomicBool,
     /// Injected bug: acknowledge appends before fdatasync, to show that the tests catch it.
     #[cfg(any(test, feature = "testkit"))]
     pub(crate) report_before_sync: std::sync::atomic::AtomicBool,
@@ -123,6 +126,8 @@ impl CommitLog {
             needs_space: false.into(),
             corruption_lock: Mutex::new(()),
             on_corruption: Mutex::new(None),
+            #[cfg(feature = "seeded-bugs")]
+            following: false.into(),
             #[cfg(any(test, feature = "testkit"))]
             report_before_sync: std::sync::atomic::AtomicBool::new(false),
         });
@@ -154,6 +159,11 @@ impl CommitLog {
         if entries.is_empty() {
             tail.enqueue(Work::Barrier, done);
         } else {
+            #[cfg(feature = "seeded-bugs")]
+            shared.following.store(
+                entries.iter().any(|entry| entry.expected_head_crc.is_some()),
+                std::sync::atomic::Ordering::Relaxed,
+            );
             tail.append(&shared.config, entries, done)?;
         }
         shared.work.notify_one();

@@ -11,7 +11,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::disk::{Disk, Node};
 use super::{File, FileSystem, HeldLock, OpenMode};
@@ -43,6 +43,13 @@ pub struct CrashingFs {
     generation: u64,
 }
 
+/// Runs before each operation of a [`CrashingFs`], outside its lock.
+#[doc(hidden)]
+pub trait Interceptor: Send + Sync + std::fmt::Debug {
+    /// Gets the name of the system call. It may block.
+    fn before(&self, op: &'static str, path: &Path);
+}
+
 impl Default for CrashingFs {
     fn default() -> Self {
         Self::new()
@@ -65,6 +72,7 @@ impl CrashingFs {
     fn next_process(&self, state: &mut State) -> Self {
         state.generation += 1;
         state.failure = None;
+        state.interceptor = None;
         state.release();
         Self { state: Arc::clone(&self.state), generation: state.generation }
     }
@@ -76,6 +84,20 @@ impl CrashingFs {
         let mut state = self.state.lock();
         state.disk.power_cut(seed);
         self.next_process(&mut state)
+    }
+
+    /// Sets the interceptor of the current process.
+    #[doc(hidden)]
+    pub fn intercept(&self, interceptor: Arc<dyn Interceptor>) {
+        self.state.lock().interceptor = Some(interceptor);
+    }
+
+    fn begin(&self, op: &'static str, path: &Path) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        if let Some(interceptor) = state.interceptor.clone() {
+            MutexGuard::unlocked(&mut state, || interceptor.before(op, path));
+        }
+        state
     }
 
     /// Blocks all syncs until [`Self::release`], or until the process is killed, which fails them.
@@ -139,7 +161,7 @@ impl CrashingFs {
         path: &Path,
         operation: impl FnOnce(&Disk) -> io::Result<T>,
     ) -> Result<T> {
-        let mut state = self.state.lock();
+        let mut state = self.begin(op, path);
         state
             .alive(self.generation)
             .and_then(|()| state.fails_read())
@@ -178,7 +200,7 @@ impl CrashingFs {
         path: &Path,
         operation: impl FnOnce(&mut Disk) -> io::Result<T>,
     ) -> Result<T> {
-        let mut state = self.state.lock();
+        let mut state = self.begin(op, path);
         while state.stalled && state.generation == self.generation && matches!(op, "fsync" | "fdatasync") {
             let ended = Arc::clone(&state.stall_ended);
             state.stalled_syncs += 1;
@@ -297,6 +319,7 @@ struct State {
     stalled: bool,
     stalled_syncs: usize,
     stall_ended: Arc<Condvar>,
+    interceptor: Option<Arc<dyn Interceptor>>,
 }
 
 /// The effect of a failing operation.

@@ -1,0 +1,216 @@
+//! A node: what outlives its processes, and the program that they run.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::thread::Thread;
+use std::time::{Duration, Instant};
+
+use mq_raft::{Deps, GroupConfig, GroupStatusView, MemberConfig, RaftGroup, Role, Transport};
+use mq_runtime::clock::{Clock, SystemClock};
+use mq_runtime::exit::Exit;
+use mq_runtime::random::Random;
+use mq_sim::{Host, Process};
+use mq_store::fs::CrashingFs;
+use mq_store::{EntryId, LogIndex, Term};
+use parking_lot::Mutex;
+
+use crate::settings::{FRAME_LIMIT, Settings};
+use crate::{clients, observer, operator, state};
+
+pub const DIR: &str = "/simulated/g";
+
+/// The locks of this program are never held across a wait, so no process ends while it holds one.
+static NODES: Mutex<Vec<Arc<Node>>> = Mutex::new(Vec::new());
+
+/// A data directory and its host. A wiped host gets a new node.
+pub struct Node {
+    pub number: u8,
+    pub role: Role,
+    pub settings: Arc<Settings>,
+    is_founder: bool,
+    supervisor: Thread,
+    pub record: Mutex<Record>,
+    pub process: Mutex<ProcessState>,
+}
+
+/// What the simulator knows about a node.
+#[derive(Default)]
+pub struct Record {
+    pub fs: CrashingFs,
+    pub wall_offset_ms: i64,
+    /// The operator removes it once its replacement votes.
+    pub retired: bool,
+    pub wiped: bool,
+    pub corrupted: bool,
+    /// The error with which its last process exited.
+    pub exit: Option<(Exit, String)>,
+    /// Its member id; 0 before it has one.
+    pub id: u64,
+    pub term: Term,
+    pub synced: observer::Synced,
+    /// The last committed entry that it has synced.
+    pub durable: Option<EntryId>,
+}
+
+/// The faults and the status of the current process.
+#[derive(Default)]
+pub struct ProcessState {
+    pub handle: Option<Process>,
+    pub status: GroupStatusView,
+    pub applied: Option<LogIndex>,
+    /// It waits for the supervisor to end it.
+    pub ended: Option<End>,
+    /// It ends before this many more changes of the disk.
+    pub crash_after: Option<(u64, End)>,
+    pub stalled_until: Option<Instant>,
+    pub full_until: Option<Instant>,
+    /// A disk error, stall or pause has been injected, so it may stop.
+    pub may_fail: bool,
+    pub attracts_fault: bool,
+    pub request: Option<operator::Request>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    Kill,
+    PowerCut,
+}
+
+pub fn all() -> Vec<Arc<Node>> {
+    NODES.lock().clone()
+}
+
+pub fn name(number: u8) -> String {
+    format!("n{number}")
+}
+
+fn host(number: u8) -> Host {
+    Host(Ipv4Addr::new(127, 0, 1, number))
+}
+
+pub fn number(of: Host) -> Option<u8> {
+    Some(of.0.octets()[3]).filter(|number| host(*number) == of)
+}
+
+fn member(id: u8, number: u8, role: Role) -> MemberConfig {
+    let [raft_address, api_address, client_address] =
+        [1, 2, 3].map(|port| format!("{}:{port}", host(number).0));
+    MemberConfig { id: id.into(), node: name(number), raft_address, api_address, client_address, role }
+}
+
+impl Node {
+    /// Registers a node that the calling thread supervises.
+    pub fn create(number: u8, role: Role, settings: &Arc<Settings>) -> Arc<Self> {
+        let node = Arc::new(Self {
+            number,
+            role,
+            settings: settings.clone(),
+            is_founder: all().len() < settings.layout.roles().len(),
+            supervisor: std::thread::current(),
+            record: Mutex::default(),
+            process: Mutex::default(),
+        });
+        NODES.lock().push(node.clone());
+        node
+    }
+
+    pub fn host(&self) -> Host {
+        host(self.number)
+    }
+
+    pub fn member(&self) -> MemberConfig {
+        member(1, self.number, self.role)
+    }
+
+    pub fn handle(&self) -> Option<Process> {
+        self.process.lock().handle
+    }
+
+    /// Returns the status after its last step.
+    pub fn status(&self) -> GroupStatusView {
+        self.process.lock().status.clone()
+    }
+
+    fn config(&self) -> GroupConfig {
+        let settings = &self.settings;
+        let founders = (1..).zip(settings.layout.roles()).map(|(number, role)| member(number, number, *role));
+        GroupConfig {
+            cluster: "simulated".into(),
+            group: "g".into(),
+            node_name: name(self.number),
+            members: if self.is_founder { founders.collect() } else { vec![self.member()] },
+            join: !self.is_founder,
+            dir: DIR.into(),
+            segment_size: settings.segment_size,
+            frame_limit: FRAME_LIMIT,
+            timers: settings.timers.clone(),
+            limits: settings.limits.clone(),
+        }
+    }
+
+    #[tokio::main(flavor = "current_thread")]
+    pub async fn serve(self: Arc<Self>) {
+        let (fs, node) = (self.record.lock().fs.clone(), self.clone());
+        fs.intercept(self.clone());
+        let on_fatal = Arc::new(move |fatal: mq_raft::Fatal| node.fail(fatal.exit(), &fatal));
+        let deps = Deps { fs: Arc::new(fs), clock: self.clone(), random: Random::from_os(), on_fatal };
+        let transport = Transport::bind(&self.member().raft_address).await.expect("the port is free");
+        let started =
+            RaftGroup::start(self.config(), transport.clone(), deps, state::factory(self.clone())).await;
+        let group = started.unwrap_or_else(|error| self.fail(error.exit(), &error));
+        group.set_capacity_check(self.clone());
+        observer::spawn(self.clone(), group.clone());
+        tokio::select! {
+            () = clients::run(&self, &group) => {}
+            () = operator::reconcile_members(&group) => {}
+            () = operator::serve_until_shutdown(&self, &group) => {}
+        }
+        transport.stop().await;
+        self.end(End::Kill);
+    }
+
+    /// Exits as a server does after a fatal error, which only an injected fault may cause.
+    fn fail(&self, exit: Exit, error: &dyn std::error::Error) -> ! {
+        let explained = match exit {
+            Exit::Disk | Exit::Failed => self.process.lock().may_fail,
+            Exit::Damage => self.record.lock().corrupted && !error.to_string().contains("replicas differ"),
+            _ => false,
+        };
+        assert!(explained, "stopped without a matching fault: {error}");
+        tracing::info!(%error, "exiting");
+        self.record.lock().exit = Some((exit, error.to_string()));
+        self.end(End::Kill)
+    }
+
+    pub fn attract_fault(&self) {
+        self.process.lock().attracts_fault = true;
+        self.supervisor.unpark();
+    }
+
+    /// Ends the calling process with this step.
+    pub fn end(&self, end: End) -> ! {
+        self.process.lock().ended = Some(end);
+        Process::current().set_paused(true);
+        self.supervisor.unpark();
+        loop {
+            std::thread::sleep(Duration::from_secs(3_600));
+        }
+    }
+}
+
+impl std::fmt::Debug for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&name(self.number))
+    }
+}
+
+impl Clock for Node {
+    fn wall_ms(&self) -> u64 {
+        SystemClock.wall_ms().saturating_add_signed(self.record.lock().wall_offset_ms)
+    }
+
+    fn monotonic_ms(&self) -> u64 {
+        // Hosts do not share an origin.
+        SystemClock.monotonic_ms() + u64::from(self.number) * 1_000_000
+    }
+}

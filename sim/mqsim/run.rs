@@ -1,0 +1,121 @@
+//! The phases of a run: faults, recovery, a power cut on all hosts, and recovery again.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mq_runtime::exit::Exit;
+
+use crate::cluster::Cluster;
+use crate::faults::Nemesis;
+use crate::history;
+use crate::node::{self, End, Node};
+use crate::operator::Request;
+use crate::random::{millis, pick, up_to};
+use crate::settings::Settings;
+
+const FAULT_TIME: Duration = Duration::from_secs(20);
+/// Longer than any fault lasts.
+const OPERATOR_DELAY: Duration = Duration::from_secs(15);
+/// Allows for two overrides and the timeout of a silent snapshot transfer.
+const RECOVERY_TIME: Duration = Duration::from_secs(75);
+
+/// Returns a summary. Panics if an invariant is violated.
+pub fn run() -> String {
+    let mut cluster = Cluster::start(Settings::draw());
+    let (nemesis, started, mut faults) = (Nemesis::draw(&cluster), Instant::now(), 0);
+    tracing::info!(settings = ?cluster.settings, ?nemesis);
+    while started.elapsed() < FAULT_TIME {
+        let target = cluster.run_for(up_to(cluster.settings.fault_interval / pick([1, 1, 10, 100])));
+        if target.is_some() {
+            cluster.run_for(up_to(cluster.settings.sync_time * pick([0, 1, 10])));
+        }
+        faults += u32::from(nemesis.inject(&mut cluster, target).is_some());
+    }
+    tracing::info!("no more faults");
+    let mut overrides = recover(&mut cluster);
+    for node in cluster.nodes() {
+        cluster.crash(&node, End::PowerCut, millis([100]));
+    }
+    overrides.extend(recover(&mut cluster));
+    let (history, progress) = (history::lock(), mq_sim::progress());
+    format!(
+        "{:?}, {faults} faults, {} leaders, {} entries, overrides {overrides:?}, {:.0?}, {} steps, trace {:016x}",
+        cluster.settings.layout,
+        history.leaders.len(),
+        history.frames.len(),
+        progress.time,
+        progress.steps,
+        progress.digest
+    )
+}
+
+/// Checks that a new write is acknowledged, and that every member applies it and is ready. Returns the overrides that
+/// this took.
+fn recover(cluster: &mut Cluster) -> Vec<&'static str> {
+    let (started, before) = (Instant::now(), history::lock().acknowledged);
+    let (mut target, mut overrides, mut patience) = (None, Vec::new(), OPERATOR_DELAY);
+    loop {
+        cluster.run_for(millis([100]));
+        target = target.or(history::lock().acknowledged.filter(|index| Some(*index) > before));
+        let mut statuses = cluster.members().into_iter().map(|node| node.status());
+        let caught_up = statuses.all(|status| status.applied >= target && status.not_ready().is_none());
+        if target.is_some() && caught_up && cluster.is_reconciled() {
+            return overrides;
+        }
+        if started.elapsed() > patience {
+            let nodes = String::from_iter(cluster.nodes().iter().map(|node| describe(node)));
+            assert!(patience < RECOVERY_TIME, "no progress for {RECOVERY_TIME:?} without faults:{nodes}");
+            tracing::info!("the group has not recovered:{nodes}");
+            overrides.extend(cluster.nodes().iter().filter_map(|node| intervene(node, cluster)));
+            patience += OPERATOR_DELAY;
+        }
+    }
+}
+
+/// Follows the runbook if `node` waits for an operator by design. That must not lose a committed entry, because all
+/// disks but one are intact.
+fn intervene(node: &Arc<Node>, cluster: &mut Cluster) -> Option<&'static str> {
+    let reason = node.status().waiting_for;
+    let awaits_lost_disk = node::all().iter().any(|other| {
+        (other.record.lock().wiped || is_beyond_repair(other))
+            && reason.starts_with(&format!("{} to return", node::name(other.number)))
+    });
+    if awaits_lost_disk && !node.record.lock().corrupted {
+        node.process.lock().request = Some(Request::AcceptDataLoss);
+        return Some("acceptDataLoss");
+    }
+    let has_leader =
+        cluster.leader().is_some_and(|leader| leader.number != node.number && leader.status().leader_ready);
+    if has_leader && is_beyond_repair(node) && !node.record.lock().retired {
+        cluster.wipe(node);
+        return Some("replaceMember");
+    }
+    None
+}
+
+/// Returns whether corruption keeps the node from starting, or no member supplies the range.
+fn is_beyond_repair(node: &Node) -> bool {
+    let status = node.status();
+    let exits = status.node_id == 0 && matches!(node.record.lock().exit, Some((Exit::Damage, _)));
+    exits
+        || status.waiting_for.contains("corrupt on this member")
+        || status.waiting_for.ends_with("witness is corrupt")
+}
+
+fn describe(node: &Node) -> String {
+    let status = node.status();
+    if let (0, Some((_, error))) = (status.node_id, &node.record.lock().exit) {
+        return format!("\n  {node:?} exited: {error}");
+    }
+    let [last, applied] = [status.last, status.applied].map(|index| index.map_or(0, |index| index.0));
+    let voters = Vec::from_iter(status.members.iter().filter(|member| member.voter).map(|member| member.id));
+    format!(
+        "\n  {} ({}, id {}): {} in term {}, last {last}, applied {applied}, voters {voters:?}; {}",
+        node::name(node.number),
+        node.role.as_str(),
+        status.node_id,
+        status.state.as_str(),
+        status.term,
+        status.not_ready().unwrap_or("ready")
+    )
+}
