@@ -25,7 +25,7 @@ pub struct Options {
     /// Starts no further seed after this time, such as `10m`.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     time_limit: Option<Duration>,
-    /// Runs each seed twice, and fails if the traces differ.
+    /// Runs each seed twice, with and without its log, and fails if the traces differ.
     #[arg(long)]
     twice: bool,
     /// Continues after a failure.
@@ -66,9 +66,10 @@ pub async fn search(options: &Options) -> ExitCode {
 
 /// Returns the report of a seed.
 async fn check(seed: u64, cpu: usize, twice: bool) -> Result<String, String> {
-    let first = run(seed, cpu).await?;
+    let first = run(seed, cpu, None).await?;
     if twice {
-        let second = run(seed, cpu).await.unwrap_or_else(|report| report);
+        let log = run(seed, cpu, Some("--trace")).await.unwrap_or_else(|report| report);
+        let second = &log[log.rfind(&format!("\nseed {seed} ")).map_or(0, |at| at + 1)..];
         if first != second {
             return Err(format!(
                 "seed {seed} is not deterministic:\n  {first}  {second}{}",
@@ -79,14 +80,17 @@ async fn check(seed: u64, cpu: usize, twice: bool) -> Result<String, String> {
     Ok(first)
 }
 
-async fn run(seed: u64, cpu: usize) -> Result<String, String> {
+async fn run(seed: u64, cpu: usize, option: Option<&str>) -> Result<String, String> {
     let broken = |reason: String| format!("seed {seed} did not finish: {reason}\n{}", replay_hint(seed));
     let mut cpus = CpuSet::new();
     cpus.set(cpu);
     sched_setaffinity(None, &cpus).map_err(|error| broken(format!("failed to select CPU {cpu}: {error}")))?;
     // This path survives a rebuild.
     let mut command = Command::new("/proc/self/exe");
-    command.arg0(std::env::args().next().unwrap_or_default()).args(["run", "--seed", &seed.to_string()]);
+    command
+        .arg0(std::env::args().next().unwrap_or_default())
+        .args(["run", "--seed", &seed.to_string()])
+        .args(option);
     let output = tokio::time::timeout(RUN_TIMEOUT, command.kill_on_drop(true).output())
         .await
         .map_err(|_| broken(format!("still running after {RUN_TIMEOUT:?}")))?

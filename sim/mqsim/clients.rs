@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
 use mq_raft::{RaftGroup, Role};
-use mq_store::{EncodedItem, LogIndex};
+use mq_store::{EncodedItem, LogIndex, StoreError};
 use tokio::time::{sleep, timeout};
 
 use crate::history;
@@ -81,7 +81,11 @@ async fn read_log(node: &Node, group: &RaftGroup) -> Option<()> {
     let first = log.first()?.index.0;
     let from = first + below(end.checked_sub(first)?);
     let read = tokio::task::spawn_blocking(move || log.read(LogIndex(from), LogIndex(end), 4 << 10));
-    for placed in read.await.ok()?.ok()? {
+    let read = read.await.ok()?;
+    if let Err(error @ StoreError::Damaged { .. }) = &read {
+        assert!(node.record.lock().log_corrupted, "an intact disk: {error}");
+    }
+    for placed in read.ok()? {
         let (frame, _) = &history::lock().frames[placed.entry.index.0 as usize];
         let same =
             (frame.id, frame.offset, &frame.body) == (placed.entry.id(), placed.offset, &placed.entry.body);

@@ -1,6 +1,6 @@
 //! Supervises the nodes: starts and ends their processes, and ends each fault when its time is up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,13 +15,13 @@ type Action = Box<dyn FnOnce(&mut Cluster)>;
 
 pub struct Cluster {
     pub settings: Arc<Settings>,
-    /// By the times at which they expire and were set. No two readings of the clock are equal.
-    timers: BTreeMap<(Instant, Instant), Action>,
+    /// Sorted, with the next one last.
+    timers: Vec<(Instant, Action)>,
 }
 
 impl Cluster {
     pub fn start(settings: Settings) -> Self {
-        let mut cluster = Self { settings: Arc::new(settings), timers: BTreeMap::new() };
+        let mut cluster = Self { settings: Arc::new(settings), timers: Vec::new() };
         for (number, role) in (1..).zip(cluster.settings.layout.roles()) {
             cluster.add(number, *role);
         }
@@ -102,8 +102,8 @@ impl Cluster {
     }
 
     pub fn after(&mut self, delay: Duration, action: impl FnOnce(&mut Self) + 'static) {
-        let now = Instant::now();
-        self.timers.insert((now + delay, now), Box::new(action));
+        let due = Instant::now() + delay;
+        self.timers.insert(self.timers.partition_point(|(at, _)| *at > due), (due, Box::new(action)));
     }
 
     /// Returns early with a node that attracts a fault.
@@ -119,10 +119,12 @@ impl Cluster {
                 }
             }
             let now = Instant::now();
-            match self.timers.first_entry() {
-                Some(timer) if timer.key().0 <= now => timer.remove()(self),
-                _ if end <= now => return None,
-                timer => std::thread::park_timeout(timer.map_or(end, |timer| end.min(timer.key().0)) - now),
+            match self.timers.pop_if(|(due, _)| *due <= now) {
+                Some((_, action)) => action(self),
+                None if end <= now => return None,
+                None => {
+                    std::thread::park_timeout(self.timers.last().map_or(end, |(due, _)| end.min(*due)) - now)
+                }
             }
         }
     }

@@ -68,6 +68,7 @@ pub fn corrupt(node: &Node, region: Region) -> Option<()> {
     tracing::info!(node = node.number, path = %path.display(), byte, "flipping a bit");
     fs.flip_bit(&path, byte, below(8) as u8);
     node.record.lock().corrupted = true;
+    node.record.lock().log_corrupted |= region != Region::Checkpoints;
     Some(())
 }
 

@@ -1,4 +1,4 @@
-//! Random faults. They overlap freely, except that only one host loses synced data.
+//! Random faults. They overlap, but only one voter at a time loses synced data.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use mq_store::fs::Failure;
 
 use crate::cluster::Cluster;
 use crate::disk::{self, Region};
-use crate::node::{End, Node};
+use crate::node::{self, End, Node};
 use crate::operator::Request;
 use crate::random::{below, choose, millis, one_in, pick};
 
@@ -89,7 +89,9 @@ impl Nemesis {
         let fault = if target.is_some() && one_in(2) { Fault::Crash } else { *choose(&self.enabled)? };
         let node = match fault {
             Fault::Corrupt | Fault::CorruptTail | Fault::Wipe => {
-                cluster.members().into_iter().find(|node| node.number == self.unreliable)
+                let is_replacing =
+                    node::all().iter().any(|node| node.record.lock().wiped) && !cluster.is_reconciled();
+                cluster.members().into_iter().find(|node| node.number == self.unreliable && !is_replacing)
             }
             Fault::Transfer => cluster.leader(),
             _ => target.or(cluster.leader().filter(|_| one_in(3))).or_else(|| choose(cluster.nodes())),
@@ -112,10 +114,10 @@ fn apply(fault: Fault, node: &Arc<Node>, cluster: &mut Cluster) -> Option<()> {
         Fault::CrashInFileOperation => crash_in_file_operation(node.clone(), cluster),
         Fault::Shutdown => node.process.lock().request = Some(Request::Shutdown),
         Fault::Pause => {
-            let process = node.handle()?;
-            node.process.lock().may_fail = true;
+            let (process, time) = (node.handle()?, duration());
+            node.process.lock().paused += time;
             process.set_paused(true);
-            cluster.after(duration(), move |_| process.set_paused(false));
+            cluster.after(time, move |_| process.set_paused(false));
         }
         Fault::Isolate => partition(cluster, &[node.number]),
         Fault::Split => partition(cluster, &[node.number, choose(cluster.nodes())?.number]),
@@ -125,11 +127,11 @@ fn apply(fault: Fault, node: &Arc<Node>, cluster: &mut Cluster) -> Option<()> {
         }
         Fault::ResetConnections => (0..pick([1, 20])).for_each(|_| node.host().reset_connection()),
         Fault::StallDisk => {
-            let mut process = node.process.lock();
-            (process.stalled_until, process.may_fail) = (Some(Instant::now() + 2 * duration()), true);
+            let (mut process, time) = (node.process.lock(), 2 * duration());
+            process.stalled_until = Some(Instant::now() + time);
+            process.stalled += time;
         }
         Fault::FailDisk => {
-            node.process.lock().may_fail = true;
             node.record.lock().fs.fail(pick([Failure::Once, Failure::LostSync, Failure::ForEver])(below(20)));
         }
         Fault::FillDisk => node.process.lock().full_until = Some(Instant::now() + duration()),

@@ -64,13 +64,11 @@ fn main() -> ExitCode {
 /// Ends the run at the first violated invariant, or at a panic that a node would have caught.
 fn fail_on_panic(seed: u64) {
     std::panic::set_hook(Box::new(move |panic| {
-        mq_sim::unobserved(|| {
-            let (reason, place) =
-                (panic.payload_as_str().unwrap_or("panic"), panic.location().map(ToString::to_string));
-            println!("seed {seed} failed: {} {reason} ({})", trace::prefix(), place.unwrap_or_default());
-            println!("{}", replay_hint(seed));
-            std::process::exit(1)
-        })
+        let (reason, place) =
+            (panic.payload_as_str().unwrap_or("panic"), panic.location().map(ToString::to_string));
+        println!("seed {seed} failed: {} {reason} ({})", trace::prefix(), place.unwrap_or_default());
+        println!("{}", replay_hint(seed));
+        mq_sim::exit(1)
     }));
 }
 

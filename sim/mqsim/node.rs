@@ -11,13 +11,15 @@ use mq_runtime::exit::Exit;
 use mq_runtime::random::Random;
 use mq_sim::{Host, Process};
 use mq_store::fs::CrashingFs;
-use mq_store::{EntryId, LogIndex, Term};
+use mq_store::{EntryId, GroupFiles, LogIndex, Term, VoteRecord};
 use parking_lot::Mutex;
 
 use crate::settings::{FRAME_LIMIT, Settings};
 use crate::{clients, observer, operator, state};
 
 pub const DIR: &str = "/simulated/g";
+/// Nearly the shortest timeout that ends a process.
+const FATAL_DELAY: Duration = Duration::from_secs(4);
 
 /// The locks of this program are never held across a wait, so no process ends while it holds one.
 static NODES: Mutex<Vec<Arc<Node>>> = Mutex::new(Vec::new());
@@ -42,11 +44,14 @@ pub struct Record {
     pub retired: bool,
     pub wiped: bool,
     pub corrupted: bool,
-    /// The error with which its last process exited.
+    pub log_corrupted: bool,
+    /// The error with which it has exited since Raft last ran.
     pub exit: Option<(Exit, String)>,
     /// Its member id; 0 before it has one.
     pub id: u64,
     pub term: Term,
+    pub vote: Option<VoteRecord>,
+    pub purged: Option<EntryId>,
     pub synced: observer::Synced,
     /// The last committed entry that it has synced.
     pub durable: Option<EntryId>,
@@ -57,6 +62,7 @@ pub struct Record {
 pub struct ProcessState {
     pub handle: Option<Process>,
     pub status: GroupStatusView,
+    pub files: Option<Arc<GroupFiles>>,
     pub applied: Option<LogIndex>,
     /// It waits for the supervisor to end it.
     pub ended: Option<End>,
@@ -64,8 +70,9 @@ pub struct ProcessState {
     pub crash_after: Option<(u64, End)>,
     pub stalled_until: Option<Instant>,
     pub full_until: Option<Instant>,
-    /// A disk error, stall or pause has been injected, so it may stop.
-    pub may_fail: bool,
+    /// The total length of its disk stalls, and of its pauses.
+    pub stalled: Duration,
+    pub paused: Duration,
     pub attracts_fault: bool,
     pub request: Option<operator::Request>,
 }
@@ -171,14 +178,15 @@ impl Node {
 
     /// Exits as a server does after a fatal error, which only an injected fault may cause.
     fn fail(&self, exit: Exit, error: &dyn std::error::Error) -> ! {
-        let explained = match exit {
-            Exit::Disk | Exit::Failed => self.process.lock().may_fail,
-            Exit::Damage => self.record.lock().corrupted && !error.to_string().contains("replicas differ"),
-            _ => false,
-        };
+        let (text, process) = (error.to_string(), self.process.lock());
+        let explained = text.contains("injected failure")
+            || (text.contains("was not flushed for") && process.stalled > FATAL_DELAY)
+            || (text.contains("did not stop within") && process.stalled + process.paused > FATAL_DELAY)
+            || (exit == Exit::Damage && self.record.lock().corrupted && !text.contains(" differ"));
+        drop(process);
         assert!(explained, "stopped without a matching fault: {error}");
         tracing::info!(%error, "exiting");
-        self.record.lock().exit = Some((exit, error.to_string()));
+        self.record.lock().exit = Some((exit, text));
         self.end(End::Kill)
     }
 

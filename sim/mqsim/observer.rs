@@ -85,6 +85,7 @@ impl Observer {
         );
         if let Some(log) = group.log().filter(|_| status.state != GroupState::Stopped) {
             self.check_durability(&status, &log);
+            self.check_vote();
             if status.state == GroupState::Leader {
                 self.check_leader(&status, &log);
             }
@@ -111,12 +112,28 @@ impl Observer {
         let durable = self.node.record.lock().durable;
         let (committed, lost) =
             (committed.filter(|id| contains(log, *id)), durable.filter(|id| !contains(log, *id)));
+        let purged = log.purged();
         let mut record = self.node.record.lock();
-        if let Some(id) = lost.filter(|_| !record.corrupted) {
+        // A witness discards its log after any corruption.
+        let may_lose = record.log_corrupted || (record.corrupted && self.node.role == Role::Witness);
+        if let Some(id) = lost.filter(|_| !may_lose) {
             panic!("entry {id} was committed and synced here, and is lost");
         }
         assert!(status.term >= record.term, "the vote of term {} is lost", record.term);
         (record.term, record.durable) = (status.term, durable.max(committed));
+        (record.purged, record.exit) = (purged, None);
+    }
+
+    /// Checks that a data member's vote changes only for a later term or for the winner.
+    fn check_vote(&self) -> Option<()> {
+        let files = self.node.process.lock().files.clone()?;
+        let now = files.vote()?;
+        let before = self.node.record.lock().vote.replace(now)?;
+        assert!(
+            now == before || (now.term, now.committed) > (before.term, before.committed),
+            "{now:?} replaces {before:?}"
+        );
+        Some(())
     }
 
     fn check_leader(&mut self, status: &GroupStatusView, log: &CommitLog) {
@@ -141,6 +158,21 @@ impl Observer {
         if let Some(id) = committed.filter(|id| history::lock().commits.insert(term, *id) != Some(*id)) {
             history::lock().commit(id);
             self.check_quorum(id);
+            self.check_witness_purges(id);
+        }
+    }
+
+    /// Checks that two other voters have what a witness has deleted.
+    fn check_witness_purges(&self, committed: EntryId) {
+        let mut voters = node::all();
+        voters.retain(|node| self.voters[1].contains(&node.record.lock().id));
+        for witness in voters.iter().filter(|node| node.role == Role::Witness) {
+            let Some(id) = witness.record.lock().purged.filter(|id| *id <= committed) else { continue };
+            let holders = Vec::from_iter(voters.iter().filter(|node| {
+                let mut record = node.record.lock();
+                record.synced.includes(id) && (node.role == Role::Data || record.purged < Some(id))
+            }));
+            assert!(holders.len() >= 2, "the witness has deleted entry {id}, which only {holders:?} have");
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mq_raft::{GroupState, GroupStatusView};
 use mq_runtime::exit::Exit;
 
 use crate::cluster::Cluster;
@@ -77,29 +78,36 @@ fn recover(cluster: &mut Cluster) -> Vec<&'static str> {
 fn intervene(node: &Arc<Node>, cluster: &mut Cluster) -> Option<&'static str> {
     let reason = node.status().waiting_for;
     let awaits_lost_disk = node::all().iter().any(|other| {
-        (other.record.lock().wiped || is_beyond_repair(other))
+        let record = other.record.lock();
+        (record.wiped || record.corrupted && other.status().state == GroupState::Waiting)
             && reason.starts_with(&format!("{} to return", node::name(other.number)))
     });
     if awaits_lost_disk && !node.record.lock().corrupted {
         node.process.lock().request = Some(Request::AcceptDataLoss);
         return Some("acceptDataLoss");
     }
-    let has_leader =
-        cluster.leader().is_some_and(|leader| leader.number != node.number && leader.status().leader_ready);
-    if has_leader && is_beyond_repair(node) && !node.record.lock().retired {
+    let leader = cluster.leader().filter(|leader| leader.number != node.number)?.status();
+    if leader.leader_ready && is_beyond_repair(node, &leader) && !node.record.lock().retired {
         cluster.wipe(node);
         return Some("replaceMember");
     }
     None
 }
 
-/// Returns whether corruption keeps the node from starting, or no member supplies the range.
-fn is_beyond_repair(node: &Node) -> bool {
-    let status = node.status();
-    let exits = status.node_id == 0 && matches!(node.record.lock().exit, Some((Exit::Damage, _)));
-    exits
-        || status.waiting_for.contains("corrupt on this member")
-        || status.waiting_for.ends_with("witness is corrupt")
+/// Returns whether corruption keeps the node from starting, or is in a range that the leader does not have.
+fn is_beyond_repair(node: &Node, leader: &GroupStatusView) -> bool {
+    let record = node.record.lock();
+    let Some((from, to)) = corrupt_range(&node.status().waiting_for) else {
+        return matches!(record.exit, Some((Exit::Damage, _)));
+    };
+    let committed_offset =
+        record.durable.map_or(0, |id| history::lock().frames[id.index.0 as usize].0.offset.0);
+    from < leader.log_start.0 || to > committed_offset
+}
+
+fn corrupt_range(reason: &str) -> Option<(u64, u64)> {
+    let (from, to) = reason.split_once("log offsets ")?.1.split_once(" are corrupt")?.0.split_once(" to ")?;
+    from.parse().ok().zip(to.parse().ok())
 }
 
 fn describe(node: &Node) -> String {

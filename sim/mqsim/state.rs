@@ -23,6 +23,7 @@ pub fn factory(node: Arc<Node>) -> MakeApply {
         let (applied, items) = (view.applied(), view.items());
         assert!(history::lock().items_at(applied) == items, "the state at {applied:?} differs from the log");
         node.process.lock().applied = applied.map(|id| id.index);
+        node.process.lock().files = Some(deps.files.clone());
         Ok(Box::new(CheckedState { node: node.clone(), state, view, deps }))
     })
 }

@@ -28,21 +28,18 @@ impl Subscriber for Printer {
     }
 
     fn event(&self, event: &Event<'_>) {
-        mq_sim::unobserved(|| {
-            let mut line =
-                format!("{} {} {}:", prefix(), event.metadata().level(), event.metadata().target());
-            event.record(&mut |field: &Field, value: &dyn Debug| {
-                match field.name() {
-                    "message" => write!(line, " {value:?}"),
-                    name => write!(line, " {name}={value:?}"),
-                }
-                .ok();
-            });
-            // The reader has seen enough, as `head` does.
-            if writeln!(std::io::stdout(), "{line}").is_err() {
-                std::process::exit(1);
+        let mut line = format!("{} {} {}:", prefix(), event.metadata().level(), event.metadata().target());
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            match field.name() {
+                "message" => write!(line, " {value:?}"),
+                name => write!(line, " {name}={value:?}"),
             }
+            .ok();
         });
+        // The reader has seen enough, as `head` does.
+        if writeln!(std::io::stdout(), "{line}").is_err() {
+            mq_sim::exit(1);
+        }
     }
 
     fn new_span(&self, attributes: &span::Attributes<'_>) -> span::Id {

@@ -10,6 +10,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -148,14 +149,16 @@ impl Kernel {
 
     /// Wakes up to `limit` threads and returns their number.
     pub(crate) fn wake(&mut self, limit: usize, matches: impl Fn(Wait) -> bool) -> usize {
-        let mut count = 0;
-        for scheduled in self.threads.values_mut().filter(|scheduled| matches(scheduled.wait)).take(limit) {
+        let mut waiting =
+            Vec::from_iter(self.threads.values_mut().filter(|scheduled| matches(scheduled.wait)));
+        waiting.shuffle(&mut self.random);
+        waiting.truncate(limit);
+        for scheduled in &mut waiting {
             let latency = self.processes[scheduled.thread.process.id].latency(&mut self.random);
             (scheduled.wait, scheduled.due, scheduled.woken) =
                 (Wait::Timeout, Some(self.now + latency), true);
-            count += 1;
         }
-        count
+        waiting.len()
     }
 
     /// Ends the step of `last`, advances the clock and returns the thread that runs next.
@@ -182,7 +185,7 @@ impl Kernel {
             let packet = self.network.next().filter(|(at, _)| thread.is_none_or(|(due, _)| *at < due));
             let (due, id) =
                 packet.or(thread).unwrap_or_else(|| abort("deadlock: every thread waits without a timeout"));
-            self.now = self.now.max(due);
+            self.now = due.max(self.now + Duration::from_nanos(1));
             (self.now, id).hash(&mut self.digest);
             if packet.is_none() {
                 self.steps += 1;

@@ -16,6 +16,7 @@ use std::time::Duration;
 pub use network::Link;
 pub use process::{Host, Process};
 pub use scenario::scenario;
+pub use syscalls::exit;
 
 /// Runs `main` as the first thread of a simulation, on host 127.0.0.1. When it returns, all other threads stop for good.
 ///
@@ -55,9 +56,4 @@ pub fn progress() -> Progress {
 /// Waits for the next step of another thread of this process, and returns before any further step.
 pub fn await_step() {
     thread::block(kernel::Wait::Step, None);
-}
-
-/// Calls `work` with the clock stopped and without preemption, so that it leaves no trace. It must not block.
-pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
-    thread::at_fixed_time(progress().time, work)
 }

@@ -1,9 +1,11 @@
 //! Runs a test in a simulation.
 
 use std::process::Command;
+use std::time::Duration;
 
 /// Set in the process that runs the test's body.
 const CHILD: &str = "MQ_SIMULATED_TEST";
+const TIME_LIMIT: Duration = Duration::from_secs(600);
 
 /// Runs the body of the calling test in a simulation with the seed in `SEED`, by default 1.
 ///
@@ -15,7 +17,13 @@ pub fn scenario(body: impl FnOnce() + Send) {
     let parse = |seed: String| seed.parse().unwrap_or_else(|_| panic!("SEED must be a number, not {seed:?}"));
     let seed = std::env::var("SEED").map_or(1, parse);
     if std::env::var_os(CHILD).is_some() {
-        return crate::run(seed, body);
+        return crate::run(seed, || {
+            std::thread::spawn(|| {
+                std::thread::sleep(TIME_LIMIT);
+                crate::kernel::abort(&format!("the test still runs after {TIME_LIMIT:?} of simulated time"))
+            });
+            body();
+        });
     }
     let thread = std::thread::current();
     let name = thread.name().expect("libtest names the thread after the test");

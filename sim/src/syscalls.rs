@@ -303,3 +303,8 @@ pub(crate) fn prepare_process() {
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).ok();
 }
+
+/// Ends the real process at once. The standard function runs destructors, during which other threads could run.
+pub fn exit(code: u8) -> ! {
+    unsafe { libc::_exit(code.into()) }
+}

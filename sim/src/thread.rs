@@ -62,7 +62,9 @@ pub(crate) fn enter(thread: Arc<Thread>) {
     CURRENT.with(|current| current.replace(Some(thread)));
     // parking_lot hands a lock over when the timer in its hash bucket has expired, and the bucket depends on the lock's
     // address. Buckets are created when a thread first parks, so this keeps all their timers from expiring.
-    at_fixed_time(FAR_FUTURE, crate::syscalls::register_with_parking_lot);
+    FIXED_TIME.set(Some(FAR_FUTURE));
+    crate::syscalls::register_with_parking_lot();
+    FIXED_TIME.set(None);
 }
 
 /// Leaves the simulation and keeps the turn.
@@ -100,24 +102,11 @@ pub(crate) fn sleep(time: Duration) {
 }
 
 pub(crate) fn maybe_yield() {
-    if FIXED_TIME.get().is_none() && kernel::with(|kernel| kernel.random.random_bool(PREEMPTION)) {
+    if kernel::with(|kernel| kernel.random.random_bool(PREEMPTION)) {
         sleep(Duration::ZERO);
     }
 }
 
-/// Reads the clock, which takes a nanosecond.
 pub(crate) fn now() -> Duration {
-    FIXED_TIME.get().unwrap_or_else(|| {
-        kernel::with(|kernel| {
-            kernel.now += Duration::from_nanos(1);
-            kernel.now
-        })
-    })
-}
-
-pub(crate) fn at_fixed_time<T>(time: Duration, work: impl FnOnce() -> T) -> T {
-    let outer = FIXED_TIME.replace(Some(time));
-    let result = work();
-    FIXED_TIME.set(outer);
-    result
+    FIXED_TIME.get().unwrap_or_else(|| kernel::with(|kernel| kernel.now))
 }

@@ -221,7 +221,10 @@ impl Reconfiguration<'_> {
         let ReadyLeader { running, view, membership_id } = self.ready_leader()?;
         let members = view.validate(step.clone())?;
         if view.drops_copy(&members) {
-            await_copies(&running.raft, &members, view.last, deadline).await?;
+            let copied = await_copies(&running.raft, &members, view.last, deadline).await;
+            // Leadership or a member may have been lost meanwhile.
+            self.ready_leader()?.view.validate(step.clone())?;
+            copied?;
         }
         if let Step::Promote(id) = step
             && witness::count(&members) > 0

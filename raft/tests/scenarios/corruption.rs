@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_store::fs::{CrashingFs, FileSystem};
 use mq_store::{LogIndex, StoreError};
-use mq_timing::speed_bound;
 
 use super::purge::fill;
-use super::support::{soon, until};
+use super::support::{simulated, soon, until};
 
 /// Flips a bit in the body of the frame at `offset` on member `id`.
 fn flip_bit(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
@@ -80,7 +80,7 @@ async fn recovery_repairs_flipped_bit_from_a_peer() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn corrupt_single_member_fails_to_start_and_reports_the_location() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, _, offset) = filled_cluster(1, dir.path()).await;
@@ -89,7 +89,7 @@ async fn corrupt_single_member_fails_to_start_and_reports_the_location() {
     let before = std::fs::read(&path).expect("readable");
     let started_at = Instant::now();
     let error = cluster.start(1).await.expect_err("corrupt").to_string();
-    assert!(started_at.elapsed() < speed_bound(Duration::from_secs(5)), "fails without waiting for a peer");
+    assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
     assert!(error.contains(&path.display().to_string()), "{error}");
     assert_eq!(std::fs::read(&path).expect("readable"), before, "the files are unchanged");
     cluster.stop().await;

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mq_raft::testkit::Cluster;
+use macro_rules_attribute::apply;
+use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{CapacityCheck, CapacityExceeded, ProposeError};
 
-use crate::support::{soon, steady_unless_timed};
+use crate::support::{simulated, soon};
 
 #[derive(Default)]
 struct FakeCapacity {
@@ -31,11 +32,11 @@ impl CapacityCheck for FakeCapacity {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn full_member_accepts_no_entries_keeps_its_vote_and_catches_up() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
-        Cluster::started(3, dir.path().to_path_buf(), steady_unless_timed()).await.expect("three members");
+        Cluster::started(3, dir.path().to_path_buf(), Options::default()).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     let capacities: Vec<Arc<FakeCapacity>> = (1..=3).map(|_| Arc::default()).collect();
     for (id, capacity) in (1..=3).zip(&capacities) {

@@ -2,15 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::Quorum;
 use mq_raft::testkit::{Cluster, Options};
-use mq_timing::{speed_bound, speed_bounds};
 
-use crate::support::{soon, steady_unless_timed, until};
+use crate::support::{simulated, soon, until};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member stays ready after its last contact with a quorum.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn all_report(cluster: &Cluster, ids: &[u64], quorum: Quorum) -> bool {
     ids.iter().all(|id| cluster.group(*id).status().quorum == quorum)
@@ -27,9 +25,8 @@ async fn healthy(size: u64, options: Options) -> (tempfile::TempDir, Cluster, Ve
     (dir, cluster, ids)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_through_its_election() {
-    let before_any_contact = Instant::now();
     let (_dir, mut cluster, ids) = healthy(5, Options::default()).await;
     let (minority, majority) = ids.split_at(2);
     for one in minority {
@@ -40,13 +37,8 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
     }
     let started_at = Instant::now();
     // The majority stays ready only if its election takes less than three seconds.
-    let sample_until =
-        if speed_bounds() { started_at + TIMEOUT } else { before_any_contact + CONTACT_TIMEOUT };
-    loop {
+    while started_at.elapsed() < TIMEOUT {
         let is_ready = all_report(&cluster, majority, Quorum::Reached);
-        if Instant::now() >= sample_until {
-            break;
-        }
         assert!(is_ready, "flapped after {:?}", started_at.elapsed());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -56,8 +48,7 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
             && all_report(&cluster, majority, Quorum::Reached)
             && unreachable(minority[1]) == majority
     };
-    assert!(!speed_bounds() || is_reported(), "not reported within {TIMEOUT:?}");
-    until("the partition is reported", is_reported).await;
+    assert!(is_reported(), "not reported within {TIMEOUT:?}");
     cluster.heal();
     until("all recover", || {
         all_report(&cluster, &ids, Quorum::Reached) && ids.iter().all(|id| unreachable(*id).is_empty())
@@ -66,13 +57,13 @@ async fn a_minority_with_the_leader_loses_quorum_and_the_majority_stays_ready_th
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn removed_member_reports_removal_even_after_a_restart() {
-    let (_dir, mut cluster, ids) = healthy(3, steady_unless_timed()).await;
+    let (_dir, mut cluster, ids) = healthy(3, Options::default()).await;
     let started_at = Instant::now();
     cluster.group(ids[0]).remove(ids[2], soon()).await.expect("removed");
     until("the member reports its removal", || all_report(&cluster, &ids[2..], Quorum::Removed)).await;
-    assert!(started_at.elapsed() < speed_bound(TIMEOUT));
+    assert!(started_at.elapsed() < TIMEOUT);
     cluster.kill(ids[2]).await;
     cluster.start(ids[2]).await.expect("restarts");
     until("the member reports its removal after the restart", || {

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{GroupState, Leadership, MemberError, TransferError};
 use mq_store::Term;
 use mq_store::fs::{CrashingFs, FileSystem};
-use mq_timing::{NEVER, speed_bound};
+use mq_timing::NEVER;
 
-use crate::support::{restart_with_short_timers, shorten_timers, soon, steady_unless_timed, until, voters};
+use crate::support::{restart_with_short_timers, shorten_timers, simulated, soon, until, voters};
 
 async fn started(n: u64, dir: &tempfile::TempDir, options: Options) -> Cluster {
     let cluster = Cluster::started(n, dir.path().to_path_buf(), options).await.expect("all members start");
@@ -142,7 +143,7 @@ async fn concurrent_changes_are_each_applied_or_rejected() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn leadership_transfer_requires_a_caught_up_target() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::steady()).await;
@@ -165,21 +166,17 @@ async fn leadership_transfer_requires_a_caught_up_target() {
         .await
         .expect("the target is caught up");
     cluster.propose_anywhere(b"the next one").await;
-    assert!(
-        started_at.elapsed() < speed_bound(Duration::from_secs(2)),
-        "interrupted for {:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < Duration::from_secs(2), "interrupted for {:?}", started_at.elapsed());
     assert_eq!(cluster.leader_after(term).await.0, caught_up);
     cluster.stop().await;
 }
 
 /// An unresponsive target must not block proposals until the deadline, whether it failed recently or long
 /// ago.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn proposals_continue_while_a_transfer_waits_for_its_target() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut cluster = started(3, &dir, steady_unless_timed()).await;
+    let mut cluster = started(3, &dir, Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let lagging = others(3, leader)[0];
     cluster.cut(leader, lagging);
@@ -200,7 +197,7 @@ async fn proposals_continue_while_a_transfer_waits_for_its_target() {
             _ = &mut proposal => still_waiting = true,
         }
         let gap = started_at.elapsed();
-        assert!(gap < speed_bound(Duration::from_secs(2)), "interrupted for {gap:?}");
+        assert!(gap < Duration::from_secs(2), "interrupted for {gap:?}");
     }
     let rejected = cluster.group(leader).transfer_leadership(Some(lagging), Instant::now()).await;
     assert!(matches!(rejected, Err(TransferError::NoTarget(_))), "{rejected:?}");
@@ -225,10 +222,10 @@ async fn leadership_is_not_transferred_to_a_dead_member() {
 
 /// Uses in-memory disks, because other tests keep the real one busy. `mqjepsen gaps` measures the gap on real
 /// disks.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     let file_systems = (0..3).map(|_| Arc::new(CrashingFs::new()) as Arc<dyn FileSystem>).collect();
-    let options = Options { file_systems, ..steady_unless_timed() };
+    let options = Options { file_systems, ..Options::default() };
     let mut cluster = Cluster::started(3, "/data".into(), options).await.expect("all members start");
     let first = cluster.propose_anywhere(b"first").await.id.index.0;
     cluster.applied(first).await;
@@ -250,7 +247,7 @@ async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     }
     gaps.sort();
     println!("gaps of planned stops: {gaps:?}");
-    assert!(gaps[4] < speed_bound(Duration::from_millis(300)), "{gaps:?}");
+    assert!(gaps[4] < Duration::from_millis(300), "{gaps:?}");
     cluster.stop().await;
 }
 

@@ -5,8 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options, common_log};
-use mq_timing::speed_bound;
+
+use crate::support::simulated;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_restarted_in_place_lose_nothing_and_keep_their_handles() {
@@ -47,7 +49,7 @@ async fn members_restarted_in_place_lose_nothing_and_keep_their_handles() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn a_change_that_fails_stops_the_group_and_a_stopped_group_is_not_restarted() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
@@ -63,5 +65,5 @@ async fn a_change_that_fails_stops_the_group_and_a_stopped_group_is_not_restarte
     assert!(group.shutdown().now_or_never().is_some(), "nothing is left to wait for");
     let started_at = Instant::now();
     cluster.stop().await;
-    assert!(started_at.elapsed() < speed_bound(Duration::from_secs(5)), "shutdown does not block");
+    assert!(started_at.elapsed() < Duration::from_secs(5), "shutdown does not block");
 }

@@ -5,13 +5,13 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::Limits;
 use mq_raft::testkit::{Cluster, Options, common_log};
-use mq_timing::speed_bound;
 
 use super::joining::promote_when_ready;
 use super::purge::{fill, options, wait_for_log_start};
-use super::support::{soon, until};
+use super::support::{simulated, soon, until};
 
 pub const SEGMENT: u64 = 64 << 10;
 /// Slow enough to inject a fault during a transfer of half a megabyte.
@@ -298,7 +298,7 @@ async fn corrupt_state_is_fetched_and_the_log_tail_is_kept() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn single_member_with_corrupt_state_fails_to_start() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = Cluster::started(1, dir.path().to_path_buf(), options()).await.expect("one member");
@@ -311,7 +311,7 @@ async fn single_member_with_corrupt_state_fails_to_start() {
     let before = read_files_recursively(&data_dir);
     let started_at = Instant::now();
     let error = cluster.start(1).await.expect_err("no intact state exists");
-    assert!(started_at.elapsed() < speed_bound(Duration::from_secs(5)), "fails without waiting for a peer");
+    assert!(started_at.elapsed() < Duration::from_secs(5), "fails without waiting for a peer");
     assert_eq!(error.exit() as i32, mq_runtime::exit::Exit::Damage as i32);
     assert!(error.to_string().contains("cannot be used"), "{error}");
     let after = read_files_recursively(&data_dir);

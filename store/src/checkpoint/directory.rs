@@ -20,6 +20,8 @@ pub(super) fn with_tmp(path: &Path) -> PathBuf {
 pub(super) fn remove_leftovers(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
     for name in fs.read_dir(dir)? {
         if name == LIVE || name.ends_with(TMP) {
+            // The previous process may not have synced the rename.
+            fs.sync_dir(dir)?;
             remove_path(fs, &dir.join(name))?;
         }
     }
