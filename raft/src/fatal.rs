@@ -48,6 +48,13 @@ impl FatalCell {
         }
     }
 
+    /// Stops the group if a sync has failed in work that may otherwise fail, or whose caller may have been cancelled.
+    pub(crate) fn raise_failed_sync(&self, error: &StoreError) {
+        if matches!(error, StoreError::Io { op: "fsync" | "fdatasync", .. }) && !error.is_no_space() {
+            self.raise_store(error);
+        }
+    }
+
     pub(crate) fn raise_apply(&self, error: &ApplyError) {
         self.raise(Fatal::from_apply(&self.group, error));
     }

@@ -34,6 +34,13 @@ impl Interceptor for Node {
         }
         tracing::debug!(target: "disk", "{op} {}", path.display());
     }
+
+    fn failed(&self, op: &'static str, path: &Path) {
+        // The sealer stops instead of the process, because sparse indexes are derived data.
+        if op.ends_with("sync") && std::thread::current().name() != Some("log-sealer") {
+            self.process.lock().failed_sync.get_or_insert((Instant::now(), path.into()));
+        }
+    }
 }
 
 impl CapacityCheck for Node {

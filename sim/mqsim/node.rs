@@ -1,6 +1,7 @@
 //! A node: what outlives its processes, and the program that they run.
 
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::Thread;
 use std::time::{Duration, Instant};
@@ -69,6 +70,7 @@ pub struct ProcessState {
     /// It ends before this many more changes of the disk.
     pub crash_after: Option<(u64, End)>,
     pub stalled_until: Option<Instant>,
+    pub failed_sync: Option<(Instant, PathBuf)>,
     pub full_until: Option<Instant>,
     /// The total length of its disk stalls, and of its pauses.
     pub stalled: Duration,

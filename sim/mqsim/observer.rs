@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mq_raft::{GroupState, GroupStatusView, RaftGroup, Role};
 use mq_store::{CommitLog, EntryId, FlushedWatermark, LogIndex, Term};
@@ -11,6 +12,8 @@ use mq_store::{CommitLog, EntryId, FlushedWatermark, LogIndex, Term};
 use crate::history;
 use crate::node::{self, Node};
 use crate::random::one_in;
+
+const EXIT_TIME: Duration = Duration::from_secs(2);
 
 /// The entries that a node has ever synced.
 #[derive(Default)]
@@ -76,6 +79,7 @@ impl Observer {
         let watermark = group.log().map(|log| log.watermark());
         self.node.record.lock().synced.update(watermark);
         let status = group.status();
+        self.check_failed_sync();
         self.check_identity(status.node_id);
         let is_intact = !self.node.record.lock().corrupted;
         assert!(
@@ -95,6 +99,14 @@ impl Observer {
         self.node.process.lock().status = status;
         if attracts_fault && self.node.settings.aims_faults {
             self.node.attract_fault();
+        }
+    }
+
+    fn check_failed_sync(&self) {
+        let process = self.node.process.lock();
+        if let Some((time, path)) = &process.failed_sync {
+            let limit = EXIT_TIME + process.paused + process.stalled;
+            assert!(time.elapsed() < limit, "the process survives a failed sync of {}", path.display());
         }
     }
 

@@ -120,10 +120,6 @@ impl Bootstrap {
         })
     }
 
-    pub(crate) fn files(&self) -> Arc<GroupFiles> {
-        self.files.clone()
-    }
-
     pub(crate) fn configured_members(&self) -> Vec<wire::Member> {
         self.members.clone()
     }

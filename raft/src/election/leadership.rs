@@ -104,9 +104,11 @@ async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTr
     }
     endpoint.local.set_members(known.clone());
     // A single member has no peer to repair from.
-    if known.len() > 1 {
-        let files = endpoint.bootstrap.files();
-        let save = tokio::task::spawn_blocking(move || peers_file::save(&files, &members));
+    if let Some(owner) = endpoint.owner().filter(|_| known.len() > 1) {
+        let save = tokio::task::spawn_blocking(move || {
+            let cx = owner.context();
+            peers_file::save(&cx.files, &members).inspect_err(|error| cx.fatal.raise_failed_sync(error))
+        });
         if let Ok(Err(error)) = save.await {
             tracing::warn!(group = %endpoint.local.group, %error, "failed to write the peers file");
         }

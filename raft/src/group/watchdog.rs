@@ -1,4 +1,4 @@
-//! Detects a hung disk. Runs outside the Raft core, which hangs together with the disk.
+//! Detects a hung or failed disk. Runs outside the Raft core, which hangs together with the disk.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -45,6 +45,10 @@ pub(crate) async fn watch(owner: Arc<dyn Owner>, transport: Arc<Transport>) {
     let mut transfer: Option<JoinHandle<()>> = None;
     loop {
         ticks::next(POLL_INTERVAL).await;
+        // An invitation, or a read that records corruption, reports its error only to its caller.
+        if let Some(error) = cx.files.meta_failure() {
+            return cx.fatal.raise_store(error);
+        }
         let Some(log) = cx.log() else { continue };
         let elapsed = last_poll.elapsed();
         last_poll = Instant::now();

@@ -203,8 +203,9 @@ async fn write_local(
     cx: &Context,
     work: impl FnOnce(&GroupFiles) -> Result<(), StoreError> + Send + 'static,
 ) -> Result<(), RepairError> {
-    let files = cx.files.clone();
-    match cx.runtime.spawn_blocking(move || work(&files)).await {
+    let (files, fatal) = (cx.files.clone(), cx.fatal.clone());
+    let work = move || work(&files).inspect_err(|error| fatal.raise_failed_sync(error));
+    match cx.runtime.spawn_blocking(work).await {
         Ok(Ok(())) => Ok(()),
         // Like any failed write, a failed repair write is fatal.
         Ok(Err(error @ StoreError::Io { .. })) => Err(RepairError::Local(error)),

@@ -107,9 +107,10 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, FetchError> {
     let exclusive = cx.staging.clone().lock_owned().await;
+    let fatal = cx.fatal.clone();
     let work = move || {
         let _exclusive = exclusive;
-        work()
+        work().inspect_err(|error| fatal.raise_failed_sync(error))
     };
     match tokio::task::spawn_blocking(work).await {
         Ok(Ok(done)) => Ok(done),

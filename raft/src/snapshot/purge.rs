@@ -57,6 +57,7 @@ pub(crate) async fn expire_transfers(cx: &Context) {
     let mut idle_since = Instant::now();
     loop {
         if let Err(error) = expire_staging(cx, &mut idle_since).await {
+            cx.fatal.raise_failed_sync(&error);
             tracing::warn!(group = %cx.config.group, %error, "failed to delete an abandoned snapshot");
         }
         cx.endpoint.offers.release_expired();
@@ -97,8 +98,11 @@ async fn purge_to_floor(
     if log.droppable_below(offset).is_none() {
         return Ok(());
     }
+    let fatal = cx.fatal.clone();
     let dropped = tokio::task::spawn_blocking(move || match log.last_items(Some(oldest.index))? {
-        Some(newest) => log.drop_below(offset.min(newest.offset)),
+        Some(newest) => {
+            log.drop_below(offset.min(newest.offset)).inspect_err(|error| fatal.raise_failed_sync(error))
+        }
         None => Ok(()),
     });
     dropped.await.unwrap_or(Err(StoreError::Stopped))

@@ -1,14 +1,18 @@
 //! Adding, replacing and moving nodes, and rejecting the wrong ones.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_raft::{GroupState, LATER_IDS, MemberError, Transport};
 use mq_runtime::exit::Exit;
+use mq_store::fs::{CrashingFs, Failure, Interceptor};
 
 use super::purge::{fill, options, wait_for_log_start};
-use super::support::{restart_with_short_timers, soon, until, voters};
+use super::support::{restart_with_short_timers, simulated, soon, until, voters};
 
 async fn filled_cluster(n: u64, dir: &tempfile::TempDir) -> (Cluster, u64) {
     let options = Options { segment_size: 64 << 10, ..Options::steady() };
@@ -287,4 +291,37 @@ async fn new_node_joins_a_group_with_a_purged_log() {
         assert!(member.fatal.lock().is_none(), "{:?}", member.fatal.lock());
     }
     cluster.stop().await;
+}
+
+#[derive(Debug, Default)]
+struct FailedSync(OnceLock<PathBuf>);
+
+impl Interceptor for FailedSync {
+    fn before(&self, _: &str, _: &Path) {}
+
+    fn failed(&self, op: &str, path: &Path) {
+        if op.ends_with("sync") {
+            self.0.get_or_init(|| path.into());
+        }
+    }
+}
+
+#[apply(simulated!)]
+async fn any_failed_sync_of_a_joining_node_stops_it() {
+    for operation in 0.. {
+        let (dir, fs) = (tempfile::tempdir().expect("a temporary directory"), CrashingFs::new());
+        let mut cluster = Cluster::started(1, dir.path().into(), Options::default()).await.expect("starts");
+        cluster.set_file_system(2, Arc::new(fs.clone()));
+        cluster.joining().await.expect("starts");
+        let failed = Arc::new(FailedSync::default());
+        fs.intercept(failed.clone());
+        fs.fail(Failure::Once(operation));
+        cluster.group(1).add_learner("b2", &cluster.address(2), soon()).await.ok();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert!(failed.0.get().is_none() || cluster.member(2).fatal.lock().is_some(), "survived {failed:?}");
+        cluster.stop().await;
+        if fs.calls() <= operation {
+            return;
+        }
+    }
 }

@@ -43,11 +43,14 @@ pub struct CrashingFs {
     generation: u64,
 }
 
-/// Runs before each operation of a [`CrashingFs`], outside its lock.
+/// Observes the operations of a [`CrashingFs`], by the name of their system call.
 #[doc(hidden)]
 pub trait Interceptor: Send + Sync + std::fmt::Debug {
-    /// Gets the name of the system call. It may block.
+    /// Runs before each operation. It may block.
     fn before(&self, op: &'static str, path: &Path);
+
+    /// Learns that a change of the disk has hit an injected failure. It must not block.
+    fn failed(&self, op: &'static str, path: &Path);
 }
 
 impl Default for CrashingFs {
@@ -214,6 +217,9 @@ impl CrashingFs {
                 Some(effect) => {
                     if effect == Effect::All {
                         let _ = operation(&mut state.disk);
+                    }
+                    if let Some(interceptor) = &state.interceptor {
+                        interceptor.failed(op, path);
                     }
                     Err(io::Error::other("injected failure"))
                 }

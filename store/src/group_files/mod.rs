@@ -5,7 +5,7 @@ mod meta;
 mod slot;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Buf;
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -74,6 +74,7 @@ pub struct GroupFiles {
     dir: PathBuf,
     vote: Persisted<VoteRecord>,
     meta: Persisted<GroupMeta>,
+    meta_failure: OnceLock<StoreError>,
     /// Held during a repair or snapshot install, which modify log files directly.
     lock_files: Mutex<()>,
 }
@@ -117,6 +118,7 @@ impl GroupFiles {
             dir: dir.to_path_buf(),
             vote: Persisted::new(vote_slots, vote),
             meta: Persisted::new(meta_slots, meta),
+            meta_failure: OnceLock::new(),
             lock_files: Mutex::default(),
         })
     }
@@ -188,8 +190,20 @@ impl GroupFiles {
         self.write_meta(&mut slots, meta)
     }
 
+    /// Returns the I/O error that has left the meta record on the disk unknown. Every later update fails with it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn meta_failure(&self) -> Option<&StoreError> {
+        self.meta_failure.get()
+    }
+
     fn write_meta(&self, slots: &mut TwoSlots, meta: GroupMeta) -> Result<()> {
-        slots.write(&meta.encode()?)?;
+        self.meta_failure().cloned().map_or(Ok(()), Err)?;
+        slots.write(&meta.encode()?).inspect_err(|error| {
+            if matches!(error, StoreError::Io { .. }) {
+                self.meta_failure.get_or_init(|| error.clone());
+            }
+        })?;
         *self.meta.value.write() = Some(meta);
         Ok(())
     }

@@ -136,7 +136,7 @@ impl Staging {
     pub fn finish_segment(&self, at: usize, writer: &SegmentWriter) -> Result<()> {
         let outline = self.manifest.segments[at];
         if (writer.end(), writer.chain()) == (outline.end, outline.chain) {
-            return writer.sync();
+            return self.keep_if_synced(writer.path(), writer.sync());
         }
         self.fs().remove_file(writer.path())?;
         let expected = format!("frames up to {} with chain value {:08x}", outline.end, outline.chain);
@@ -164,7 +164,7 @@ impl Staging {
     pub fn finish_file(&self, at: usize, writer: &FileWriter) -> Result<()> {
         let shipped = &self.manifest.files[at];
         if (writer.at, writer.crc) == (shipped.len, shipped.crc) {
-            return writer.file.sync_all();
+            return self.keep_if_synced(&writer.path, writer.file.sync_all());
         }
         self.fs().remove_file(&writer.path)?;
         let expected = format!("{} bytes with crc32c {:08x}", shipped.len, shipped.crc);
@@ -216,6 +216,12 @@ impl Staging {
         remove_staging(&self.files)
     }
 
+    /// Deletes a staged file whose sync has failed. The next transfer would verify it in the page cache, and its sync
+    /// would succeed without writing anything.
+    fn keep_if_synced(&self, path: &Path, synced: Result<()>) -> Result<()> {
+        synced.inspect_err(|_| drop(self.fs().remove_file(path)))
+    }
+
     fn create_parent(&self, path: &Path) -> Result<()> {
         path.parent().map_or(Ok(()), |dir| create_dir_durably(&**self.fs(), dir))
     }
@@ -241,7 +247,7 @@ impl Staging {
         let writer = SegmentWriter::open(&**self.fs(), &path, outline.base, outline.prev_crc)?;
         let complete = (writer.end(), writer.chain()) == (outline.end, outline.chain);
         if complete {
-            writer.sync()?;
+            self.keep_if_synced(&path, writer.sync())?;
         }
         Ok(complete)
     }
@@ -254,7 +260,7 @@ impl Staging {
         }
         let complete = checksum(&**self.fs(), &path, shipped.len)? == shipped.crc;
         if complete {
-            self.fs().open(&path, OpenMode::ReadWrite)?.sync_all()?;
+            self.keep_if_synced(&path, self.fs().open(&path, OpenMode::ReadWrite)?.sync_all())?;
         }
         Ok(complete)
     }
@@ -313,7 +319,7 @@ impl Staging {
             }
             writer.write(&run.bytes)?;
         }
-        writer.sync()
+        self.keep_if_synced(writer.path(), writer.sync())
     }
 
     /// Deletes staged files that the manifest does not list.

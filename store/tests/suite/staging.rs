@@ -302,3 +302,23 @@ fn invalid_manifest_is_rejected() {
     rejected("a segment elsewhere", &|bad| bad.segments[0].base.0 += 8);
     rejected("a segment that is too long", &|bad| bad.segments[0].end.0 += 1 << 20);
 }
+
+/// Its pages stay readable, and the next sync succeeds without writing them.
+#[test]
+fn a_staged_file_whose_sync_failed_is_not_reused() {
+    let (fs, target) = (CrashingFs::new(), CrashingFs::new());
+    let from = source(&fs);
+    fill(&target, GROUP, 1, 10, 5).log.stop();
+    for at in 0.. {
+        let disk = target.fork();
+        disk.fail(Failure::LostSync(at));
+        if transfer(&fs, &from, &disk).is_ok() && disk.calls() <= at {
+            break;
+        }
+        let disk = disk.kill();
+        transfer(&fs, &from, &disk).expect("resumes");
+        let (installed, log) = opened(&disk.power_cut(at), &format!("operation {at}"));
+        assert!(installed);
+        assert_same_log(&log, &from);
+    }
+}
