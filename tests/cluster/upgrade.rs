@@ -34,12 +34,15 @@ struct Traffic {
 }
 
 impl Traffic {
-    fn start(cluster: &Cluster, topic: &'static str, producer: &Path, consumer: &Path) -> Self {
+    fn start(
+        cluster: &Cluster,
+        topic: &'static str,
+        (producer, window): (&Path, &str),
+        consumer: &Path,
+    ) -> Self {
         let (group, options) =
             if topic.starts_with("fifo") { ("ordered", "--message-group account") } else { ("workers", "") };
-        // The first release blocks on its input without yielding, so after some 55 lines its sends stall until its window
-        // is full. With a window above `BACKLOG_MAX`, it and the feeder would wait for each other.
-        let send = format!("send --topic {topic} --in-flight {} {options}", BACKLOG_MAX / 2);
+        let send = format!("send --topic {topic} {options} {window}");
         let receive =
             format!("receive --topic {topic} --group {group} --follow --invisible {INVISIBLE_SECONDS}s");
         let mut producer = cluster.spawn_admin(producer, &format!("producer-{topic}"), &send);
@@ -107,12 +110,14 @@ impl Upgrade {
         for group in ["workers", "ordered --ordered", "audit"] {
             cluster.admin(&format!("group create --group {group}")).run();
         }
+        // The first release polls its sends only while its window is full. Otherwise they time out while it waits for input.
+        let window = if old_level == BASE_LEVEL { "--in-flight 1 --send-timeout 120s" } else { "" };
         upgrade.traffic = vec![
-            Traffic::start(cluster, "normal-old", old, old),
-            Traffic::start(cluster, "normal-new", new, new),
-            Traffic::start(cluster, "fifo-a", old, old),
-            Traffic::start(cluster, "fifo-b", old, new),
-            Traffic::start(cluster, "fifo-c", new, old),
+            Traffic::start(cluster, "normal-old", (old, window), old),
+            Traffic::start(cluster, "normal-new", (new, ""), new),
+            Traffic::start(cluster, "fifo-a", (old, window), old),
+            Traffic::start(cluster, "fifo-b", (old, window), new),
+            Traffic::start(cluster, "fifo-c", (new, ""), old),
         ];
         upgrade
     }
