@@ -8,6 +8,7 @@ use mq_store::fs::Failure;
 
 use crate::cluster::Cluster;
 use crate::disk::{self, Region};
+use crate::history;
 use crate::node::{self, End, Node};
 use crate::operator::Request;
 use crate::random::{below, choose, millis, one_in, pick};
@@ -77,6 +78,13 @@ fn end() -> End {
     pick([End::Kill, End::PowerCut])
 }
 
+/// Before the first commit, only the first member has the founding entry. A wiped voter counts until it is removed.
+fn may_lose_a_disk(cluster: &Cluster) -> bool {
+    let (is_formed, was_wiped) =
+        (!history::lock().commits.is_empty(), node::all().len() > cluster.nodes().len());
+    is_formed && (!was_wiped || cluster.is_reconciled())
+}
+
 impl Nemesis {
     pub fn draw(cluster: &Cluster) -> Self {
         let mut enabled = Vec::from_iter((0..pick([3, 6, 20])).map(|_| pick(ALL)));
@@ -88,11 +96,10 @@ impl Nemesis {
     pub fn inject(&self, cluster: &mut Cluster, target: Option<Arc<Node>>) -> Option<()> {
         let fault = if target.is_some() && one_in(2) { Fault::Crash } else { *choose(&self.enabled)? };
         let node = match fault {
-            Fault::Corrupt | Fault::CorruptTail | Fault::Wipe => {
-                let is_replacing =
-                    node::all().iter().any(|node| node.record.lock().wiped) && !cluster.is_reconciled();
-                cluster.members().into_iter().find(|node| node.number == self.unreliable && !is_replacing)
-            }
+            Fault::Corrupt | Fault::CorruptTail | Fault::Wipe => cluster
+                .members()
+                .into_iter()
+                .find(|node| node.number == self.unreliable && may_lose_a_disk(cluster)),
             Fault::Transfer => cluster.leader(),
             _ => target.or(cluster.leader().filter(|_| one_in(3))).or_else(|| choose(cluster.nodes())),
         }?;
