@@ -18,12 +18,13 @@ pub(super) fn with_tmp(path: &Path) -> PathBuf {
 
 /// Deletes interrupted checkpoints and the previous process's live state.
 pub(super) fn remove_leftovers(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
-    for name in fs.read_dir(dir)? {
-        if name == LIVE || name.ends_with(TMP) {
-            // The previous process may not have synced the rename.
-            fs.sync_dir(dir)?;
-            remove_path(fs, &dir.join(name))?;
-        }
+    let names = fs.read_dir(dir)?;
+    if names.iter().any(|name| name.ends_with(TMP)) {
+        // The previous process may not have synced the rename.
+        fs.sync_dir(dir)?;
+    }
+    for name in names.iter().filter(|name| *name == LIVE || name.ends_with(TMP)) {
+        remove_path(fs, &dir.join(name))?;
     }
     Ok(())
 }
