@@ -111,7 +111,7 @@ impl Upgrade {
             cluster.admin(&format!("group create --group {group}")).run();
         }
         // The first release polls its sends only while its window is full. Otherwise they time out while it waits for input.
-        let window = if old_level == BASE_LEVEL { "--in-flight 1 --send-timeout 120s" } else { "" };
+        let window = if old_level == BASE_LEVEL { "--in-flight 1" } else { "" };
         upgrade.traffic = vec![
             Traffic::start(cluster, "normal-old", (old, window), old),
             Traffic::start(cluster, "normal-new", (new, ""), new),
