@@ -22,6 +22,7 @@ impl Times {
 
     fn of_this_thread() -> Option<Self> {
         let mut text = [0; 64];
+        // Not rustix, whose system calls the simulator cannot replace.
         let len = File::open("/proc/thread-self/schedstat").ok()?.read(&mut text).ok()?;
         Self::parse(str::from_utf8(&text[..len]).ok()?)
     }

@@ -408,7 +408,7 @@ pub enum MemberError {
         /// The leader.
         id: u64,
     },
-    /// The learner lags too far to be promoted.
+    /// A learner lags too far to be promoted, or a data member too far for another to leave a pair.
     #[error("node {id} is {behind} entries behind, at most {limit} are allowed")]
     TargetBehind {
         /// The member.

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 #[derive(Debug, Default)]
@@ -16,6 +17,7 @@ pub(crate) struct Corruption {
     pub(super) repaired: Notify,
     /// Set while no member supplies a corrupt range.
     blocked: watch::Sender<Option<String>>,
+    unknown_leader_term: Mutex<Option<u64>>,
 }
 
 impl Corruption {
@@ -43,6 +45,16 @@ impl Corruption {
     /// Sets the result of [`Self::waiting_for`]; returns whether it changed.
     pub(crate) fn set_waiting_for(&self, reason: Option<&str>) -> bool {
         self.blocked.send_replace(reason.map(str::to_owned)).as_deref() != reason
+    }
+
+    /// Records a heartbeat of a leader that is not among the known members, which a new member has yet to learn.
+    pub(crate) fn record_unknown_leader(&self, term: u64) {
+        *self.unknown_leader_term.lock() = Some(term);
+    }
+
+    /// Returns the term of such a heartbeat since the last call.
+    pub(crate) fn take_unknown_leader_term(&self) -> Option<u64> {
+        self.unknown_leader_term.lock().take()
     }
 
     /// Returns once a repair has to wait for another member.

@@ -142,6 +142,13 @@ impl LeaderView {
             && witness::data_voters(members).count() < witness::data_voters(&self.members).count()
     }
 
+    /// Returns the error that names the data voter of `members` with the largest lag.
+    fn slowest_data_voter(&self, members: &Members) -> MemberError {
+        let lag = |id| (self.last.saturating_sub(self.matched.get(&id).copied().unwrap_or(0)), id);
+        let (behind, id) = witness::data_voters(members).map(lag).max().unwrap_or_default();
+        MemberError::TargetBehind { id, behind, limit: 0 }
+    }
+
     /// Checks that the data voters of `members` hold what its witnesses do not.
     fn check_copies(&self, members: &Members) -> Result<(), MemberError> {
         let (witnesses, voters) = (witness::count(members), members.voter_ids().count());
@@ -223,8 +230,11 @@ impl Reconfiguration<'_> {
         if view.drops_copy(&members) {
             let copied = await_copies(&running.raft, &members, view.last, deadline).await;
             // Leadership or a member may have been lost meanwhile.
-            self.ready_leader()?.view.validate(step.clone())?;
-            copied?;
+            let now = self.ready_leader()?.view;
+            now.validate(step.clone())?;
+            if !copied {
+                return Err(now.slowest_data_voter(&members));
+            }
         }
         if let Step::Promote(id) = step
             && witness::count(&members) > 0
@@ -465,20 +475,12 @@ impl Reconfiguration<'_> {
 }
 
 /// Waits until `members` need no witness for the entries up to `last`. A member that counts as caught up may lack some.
-async fn await_copies(
-    raft: &Raft,
-    members: &Members,
-    last: u64,
-    deadline: Instant,
-) -> Result<(), MemberError> {
+/// Returns false after a timeout.
+async fn await_copies(raft: &Raft, members: &Members, last: u64, deadline: Instant) -> bool {
     let wait = raft.wait(Some(deadline.saturating_duration_since(Instant::now()).min(COPY_TIMEOUT)));
-    let copied =
-        wait.metrics(|metrics| witness::held_by_data_voters(metrics, members) >= Some(last), "copies");
-    copied.await.map(drop).map_err(|_| {
-        MemberError::Refused(format!(
-            "too few of the remaining data members have entry {last}; retry when they have caught up"
-        ))
-    })
+    wait.metrics(|metrics| witness::held_by_data_voters(metrics, members) >= Some(last), "copies")
+        .await
+        .is_ok()
 }
 
 /// Returns the leader's view and the log id of its membership, or `None` if this node is not the leader.

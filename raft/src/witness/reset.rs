@@ -71,12 +71,19 @@ pub(crate) fn is_corruption(cx: &Context, error: &StartError) -> bool {
 /// Waits for a leader first: until one confirms that it has every committed entry, this log may be the only copy.
 pub(crate) async fn discard(cx: &Context, corruption: &str) -> Result<(), StartError> {
     let (group, status) = (&cx.config.group, &cx.endpoint.corruption);
+    // Only a heartbeat from now on shows that a leader is running.
+    status.take_unknown_leader_term();
     let upto = loop {
         if cx.stopped() {
             return Err(StoreError::Stopped.into());
         }
         if let Some(last) = leader_log_end(cx).await {
             break last;
+        }
+        let term = cx.files.vote().map_or(0, |vote| vote.term);
+        if status.take_unknown_leader_term() >= Some(term) {
+            // That leader cannot be asked for its last entry, so this is an upper bound of the local log.
+            break EntryId::new(term + 1, 0);
         }
         let reason = "a leader among the data members: the log of this witness is corrupt";
         if status.set_waiting_for(Some(reason)) {

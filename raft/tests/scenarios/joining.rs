@@ -308,6 +308,7 @@ impl Interceptor for FailedSync {
 
 #[apply(simulated!)]
 async fn any_failed_sync_of_a_joining_node_stops_it() {
+    let mut failed_syncs = 0;
     for operation in 0.. {
         let (dir, fs) = (tempfile::tempdir().expect("a temporary directory"), CrashingFs::new());
         let mut cluster = Cluster::started(1, dir.path().into(), Options::default()).await.expect("starts");
@@ -320,8 +321,10 @@ async fn any_failed_sync_of_a_joining_node_stops_it() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(failed.0.get().is_none() || cluster.member(2).fatal.lock().is_some(), "survived {failed:?}");
         cluster.stop().await;
+        failed_syncs += usize::from(failed.0.get().is_some());
         if fs.calls() <= operation {
-            return;
+            break;
         }
     }
+    assert!(failed_syncs >= 4, "only {failed_syncs} syncs for the id, the vote, the log and the peers file");
 }

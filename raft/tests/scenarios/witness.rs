@@ -1,7 +1,9 @@
 //! A pair of data members with a witness.
 
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options};
@@ -55,6 +57,13 @@ fn log(cluster: &Cluster, id: u64) -> Option<CommitLog> {
 
 fn stored_bytes(cluster: &Cluster, id: u64) -> u64 {
     log(cluster, id).map_or(u64::MAX, |log| log.end().0 - log.physical_start().0)
+}
+
+/// Returns the new content of the segment.
+fn corrupt_first_frame(segment: &Path) -> Vec<u8> {
+    let file = std::fs::OpenOptions::new().write(true).open(segment).expect("a segment");
+    file.write_all_at(&[0xAA; 64], 0).expect("written");
+    std::fs::read(segment).expect("readable")
 }
 
 async fn wait_flushed(cluster: &Cluster, id: u64, index: u64) {
@@ -212,9 +221,7 @@ async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() 
     let mut segments: Vec<_> = segments.map(|file| file.expect("listed").path()).collect();
     segments.sort();
     let segment = segments.remove(segments.len() - 2);
-    let file = std::fs::OpenOptions::new().write(true).open(&segment).expect("a segment");
-    file.write_all_at(&[0xAA; 64], 0).expect("written");
-    let corrupt = std::fs::read(&segment).expect("readable");
+    let corrupt = corrupt_first_frame(&segment);
     for id in [slave, WITNESS] {
         cluster.start(id).await.expect("starts");
     }
@@ -223,6 +230,35 @@ async fn a_corrupt_witness_discards_its_log_only_when_a_leader_has_everything() 
     assert_eq!(std::fs::read(&segment).expect("readable"), corrupt);
     cluster.start(master).await.expect("restarts");
     wait_flushed(&cluster, WITNESS, last).await;
+    wait_caught_up(&cluster, slave, last).await;
+    fail_over_to_lagging_slave(&mut cluster, 10).await;
+    cluster.stop().await;
+}
+
+#[apply(simulated!)]
+async fn a_corrupt_witness_that_knows_no_peer_recovers_once_a_leader_contacts_it() {
+    let (_dir, mut cluster) = pair().await;
+    let witness = cluster.joining_as(Role::Witness).await.expect("starts");
+    replace(&cluster, WITNESS, witness).await;
+    let (master, slave) = roles(&cluster).await;
+    wait_caught_up(&cluster, slave, fill(&cluster, "everywhere", 1).await).await;
+    cluster.kill(slave).await;
+    let last = fill(&cluster, "a", 3).await;
+    for id in [WITNESS, witness, master] {
+        cluster.kill(id).await;
+    }
+    let dir = cluster.member(witness).config.dir.clone();
+    std::fs::remove_file(dir.join("raft/peers")).expect("deleted");
+    let segment = dir.join(format!("commitlog/{:020}", 0));
+    let corrupt = corrupt_first_frame(&segment);
+    for id in [slave, witness] {
+        cluster.start(id).await.expect("starts");
+    }
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert!(cluster.views().iter().all(|(_, view)| !view.me), "the slave lacks committed entries");
+    assert_eq!(std::fs::read(&segment).expect("readable"), corrupt);
+    cluster.start(master).await.expect("restarts");
+    wait_flushed(&cluster, witness, last).await;
     wait_caught_up(&cluster, slave, last).await;
     fail_over_to_lagging_slave(&mut cluster, 10).await;
     cluster.stop().await;
@@ -291,7 +327,7 @@ async fn the_slave_is_not_removed_before_its_replacement_has_its_entries() {
     leader.promote(added.id, soon()).await.expect("nearly caught up");
     for removal in [leader.demote(slave, soon()).await, leader.remove(slave, soon()).await] {
         let error = removal.expect_err("the master would have the only copy");
-        assert!(error.to_string().contains("remaining data members"), "{error}");
+        assert!(matches!(error, MemberError::TargetBehind { id, .. } if id == added.id), "{error}");
     }
     cluster.kill(node).await;
     cluster.start(node).await.expect("restarts with disk space");
