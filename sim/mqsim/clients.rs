@@ -45,7 +45,7 @@ async fn write(group: &RaftGroup) {
     let words = 1 + below(pick([4, 4, 32, 256]));
     let body = Bytes::from_iter((0..words).flat_map(|_| below(u64::MAX).to_le_bytes()));
     let (term, items) = (group.leadership().borrow().term, vec![EncodedItem::new(1, 0, 1, &[&body])]);
-    let before = history::lock().acknowledged;
+    let before = history::lock().observed;
     let outcome = match one_in(50) {
         true => group.propose_in_new_segment(term, items, deadline()).await,
         false => group.propose(term, items, deadline()).await,
@@ -59,8 +59,9 @@ async fn write(group: &RaftGroup) {
                 "the write at {id} is not in the log"
             );
             assert!(id.term == term, "a write for term {term} is stored at {id}");
-            assert!(Some(id.index) > before, "the write at {id} precedes an earlier one");
+            assert!(Some(id.index) > before, "the write at {id} precedes an earlier write or read");
             history.acknowledged = history.acknowledged.max(Some(id.index));
+            history.observed = history.observed.max(Some(id.index));
         }
         Err(error) if error.certainly_not_stored() => history.reject(body),
         Err(_) => {}
@@ -68,10 +69,12 @@ async fn write(group: &RaftGroup) {
 }
 
 async fn read_latest(node: &Node, group: &RaftGroup) {
-    let before = history::lock().acknowledged;
+    let before = history::lock().observed;
     if group.read_barrier(deadline()).await.is_ok() {
         let applied = node.process.lock().applied;
-        assert!(applied >= before, "a read sees {applied:?} after {before:?} was acknowledged");
+        assert!(applied >= before, "a read sees {applied:?} after a client saw {before:?}");
+        let mut history = history::lock();
+        history.observed = history.observed.max(applied);
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mq_raft::{GroupState, Role};
-use mq_sim::Link;
+use mq_sim::LinkQuality;
 
 use crate::node::{self, End, Node, ProcessState};
 use crate::random::{below, millis};
@@ -22,10 +22,24 @@ pub struct Cluster {
 impl Cluster {
     pub fn start(settings: Settings) -> Self {
         let mut cluster = Self { settings: Arc::new(settings), timers: Vec::new() };
-        for (number, role) in (1..).zip(cluster.settings.layout.roles()) {
-            cluster.add(number, *role);
-        }
+        cluster.add_founders();
         cluster
+    }
+
+    fn add_founders(&mut self) {
+        for (number, role) in (1..).zip(self.settings.layout.roles()) {
+            self.add(number, *role);
+        }
+    }
+
+    /// Deletes the group's directory on all hosts, and restarts them.
+    pub fn recreate(&mut self) {
+        for node in self.nodes() {
+            self.crash(&node, End::Kill, Duration::ZERO);
+            node.record.lock().wiped = true;
+        }
+        node::forget_all();
+        self.add_founders();
     }
 
     /// Returns the nodes that have a disk, including removed members.
@@ -52,8 +66,8 @@ impl Cluster {
         })
     }
 
-    pub fn healthy_link(&self) -> Link {
-        Link { latency: self.settings.network_latency, loss: 0.0 }
+    pub fn healthy_link(&self) -> LinkQuality {
+        LinkQuality { latency: self.settings.network_latency, loss: 0.0 }
     }
 
     pub fn add(&mut self, number: u8, role: Role) {
@@ -106,7 +120,7 @@ impl Cluster {
         self.timers.insert(self.timers.partition_point(|(at, _)| *at > due), (due, Box::new(action)));
     }
 
-    /// Returns early with a node that attracts a fault.
+    /// Returns early with a node that requests a fault.
     pub fn run_for(&mut self, time: Duration) -> Option<Arc<Node>> {
         let end = Instant::now() + time;
         loop {
@@ -114,7 +128,7 @@ impl Cluster {
                 let ended = node.process.lock().ended;
                 if let Some(ended) = ended {
                     self.crash(&node, ended, millis([20, 2_000]));
-                } else if std::mem::take(&mut node.process.lock().attracts_fault) {
+                } else if std::mem::take(&mut node.process.lock().requests_fault) {
                     return Some(node);
                 }
             }

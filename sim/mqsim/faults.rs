@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mq_sim::Link;
+use mq_sim::LinkQuality;
 use mq_store::fs::Failure;
 
 use crate::cluster::Cluster;
 use crate::disk::{self, Region};
-use crate::history;
 use crate::node::{self, End, Node};
 use crate::operator::Request;
 use crate::random::{below, choose, millis, one_in, pick};
@@ -16,7 +15,7 @@ use crate::random::{below, choose, millis, one_in, pick};
 /// A removed member keeps running, so replacements are limited.
 const HOSTS_MAX: usize = 7;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Crash,
     CrashSeveral,
@@ -78,18 +77,17 @@ fn end() -> End {
     pick([End::Kill, End::PowerCut])
 }
 
-/// Before the first commit, only the first member has the founding entry. A wiped voter counts until it is removed.
+/// A wiped voter counts as the lost disk until it is removed.
 fn may_lose_a_disk(cluster: &Cluster) -> bool {
-    let (is_formed, was_wiped) =
-        (!history::lock().commits.is_empty(), node::all().len() > cluster.nodes().len());
-    is_formed && (!was_wiped || cluster.is_reconciled())
+    node::all().len() == cluster.nodes().len() || cluster.is_reconciled()
 }
 
 impl Nemesis {
     pub fn draw(cluster: &Cluster) -> Self {
         let mut enabled = Vec::from_iter((0..pick([3, 6, 20])).map(|_| pick(ALL)));
         enabled.push(pick([Fault::Crash, Fault::CrashSeveral, Fault::Isolate]));
-        Self { enabled, unreliable: 1 + below(cluster.members().len() as u64) as u8 }
+        let hosts = cluster.members().len() + usize::from(enabled.contains(&Fault::Replace));
+        Self { enabled, unreliable: 1 + below(hosts as u64) as u8 }
     }
 
     /// Returns `None` if the chosen fault does not apply now.
@@ -129,7 +127,7 @@ fn apply(fault: Fault, node: &Arc<Node>, cluster: &mut Cluster) -> Option<()> {
         Fault::Isolate => partition(cluster, &[node.number]),
         Fault::Split => partition(cluster, &[node.number, choose(cluster.nodes())?.number]),
         Fault::DegradeLinks => {
-            let link = Link { latency: millis([1, 100, 1_000]), loss: pick([0.0, 0.1, 1.0]) };
+            let link = LinkQuality { latency: millis([1, 100, 1_000]), loss: pick([0.0, 0.1, 1.0]) };
             impair(cluster, link, |_, _| one_in(3));
         }
         Fault::ResetConnections => (0..pick([1, 20])).for_each(|_| node.host().reset_connection()),
@@ -184,12 +182,12 @@ fn crash_in_file_operation(node: Arc<Node>, cluster: &mut Cluster) {
 /// Separates `side` from the other hosts, in one or both directions.
 fn partition(cluster: &mut Cluster, side: &[u8]) {
     let open_direction = pick([None, None, Some(false), Some(true)]);
-    impair(cluster, Link { loss: 1.0, ..cluster.healthy_link() }, |from, to| {
+    impair(cluster, LinkQuality { loss: 1.0, ..cluster.healthy_link() }, |from, to| {
         side.contains(&from) != side.contains(&to) && Some(side.contains(&from)) != open_direction
     });
 }
 
-fn impair(cluster: &mut Cluster, link: Link, selects: impl Fn(u8, u8) -> bool) {
+fn impair(cluster: &mut Cluster, link: LinkQuality, selects: impl Fn(u8, u8) -> bool) {
     let (nodes, time) = (cluster.nodes(), duration());
     for from in &nodes {
         for to in nodes.iter().filter(|to| to.number != from.number && selects(from.number, to.number)) {

@@ -21,6 +21,8 @@ pub struct History {
     settled: BTreeSet<Bytes>,
     /// The last entry that a client has written.
     pub acknowledged: Option<LogIndex>,
+    /// The last entry that a client has written or read.
+    pub observed: Option<LogIndex>,
 }
 
 pub fn lock() -> MutexGuard<'static, History> {

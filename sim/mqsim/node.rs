@@ -75,7 +75,7 @@ pub struct ProcessState {
     /// The total length of its disk stalls, and of its pauses.
     pub stalled: Duration,
     pub paused: Duration,
-    pub attracts_fault: bool,
+    pub requests_fault: bool,
     pub request: Option<operator::Request>,
 }
 
@@ -87,6 +87,10 @@ pub enum End {
 
 pub fn all() -> Vec<Arc<Node>> {
     NODES.lock().clone()
+}
+
+pub fn forget_all() {
+    NODES.lock().clear();
 }
 
 pub fn name(number: u8) -> String {
@@ -192,8 +196,8 @@ impl Node {
         self.end(End::Kill)
     }
 
-    pub fn attract_fault(&self) {
-        self.process.lock().attracts_fault = true;
+    pub fn request_fault(&self) {
+        self.process.lock().requests_fault = true;
         self.supervisor.unpark();
     }
 

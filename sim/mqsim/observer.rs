@@ -32,7 +32,7 @@ impl Synced {
         self.watermark = newer.or(self.watermark.take());
     }
 
-    fn includes(&mut self, id: EntryId) -> bool {
+    pub fn includes(&mut self, id: EntryId) -> bool {
         // The node's own observer may be waiting for a lock.
         self.update(None);
         self.highest.range(id.term..).any(|(_, index)| *index >= id.index)
@@ -95,10 +95,10 @@ impl Observer {
             }
         }
         let before = std::mem::take(&mut self.node.process.lock().status);
-        let attracts_fault = fault_odds(&before, &status).is_some_and(one_in);
+        let requests_fault = fault_odds(&before, &status).is_some_and(one_in);
         self.node.process.lock().status = status;
-        if attracts_fault && self.node.settings.aims_faults {
-            self.node.attract_fault();
+        if requests_fault && self.node.settings.targeted_faults {
+            self.node.request_fault();
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use mq_raft::{GroupState, GroupStatusView};
 use mq_runtime::exit::Exit;
+use mq_store::EntryId;
 
 use crate::cluster::Cluster;
 use crate::faults::Nemesis;
@@ -54,7 +55,7 @@ pub fn run() -> String {
 /// this took.
 fn recover(cluster: &mut Cluster) -> Vec<&'static str> {
     let (started, before) = (Instant::now(), history::lock().acknowledged);
-    let (mut target, mut overrides, mut patience) = (None, Vec::new(), OPERATOR_DELAY);
+    let (mut target, mut overrides, mut deadline) = (None, Vec::new(), OPERATOR_DELAY);
     loop {
         cluster.run_for(millis([100]));
         target = target.or(history::lock().acknowledged.filter(|index| Some(*index) > before));
@@ -63,14 +64,29 @@ fn recover(cluster: &mut Cluster) -> Vec<&'static str> {
         if target.is_some() && caught_up && cluster.is_reconciled() {
             return overrides;
         }
-        if started.elapsed() > patience {
+        if started.elapsed() > deadline {
             let nodes = String::from_iter(cluster.nodes().iter().map(|node| describe(node)));
-            assert!(patience < RECOVERY_TIME, "no progress for {RECOVERY_TIME:?} without faults:{nodes}");
+            assert!(deadline < RECOVERY_TIME, "no progress for {RECOVERY_TIME:?} without faults:{nodes}");
             tracing::info!("the group has not recovered:{nodes}");
+            if has_lost_founding_entry(cluster) {
+                cluster.recreate();
+                history::lock().leaders.clear();
+                overrides.push("recreate");
+            }
             overrides.extend(cluster.nodes().iter().filter_map(|node| intervene(node, cluster)));
-            patience += OPERATOR_DELAY;
+            deadline += OPERATOR_DELAY;
         }
     }
+}
+
+/// Returns whether the first member's log was corrupted while no other member had an entry.
+fn has_lost_founding_entry(cluster: &Cluster) -> bool {
+    let nodes = cluster.nodes();
+    let first = nodes[0].status();
+    history::lock().commits.is_empty()
+        && nodes[0].record.lock().log_corrupted
+        && (first.last.is_none() || corrupt_range(&first.waiting_for).is_some())
+        && nodes[1..].iter().all(|node| !node.record.lock().synced.includes(EntryId::new(0, 0)))
 }
 
 /// Follows the runbook if `node` waits for an operator by design. That must not lose a committed entry, because all

@@ -37,7 +37,7 @@ pub struct Settings {
     /// Writers on each node.
     pub writers: usize,
     /// Whether faults also follow truncations, elections, snapshots and membership changes at once.
-    pub aims_faults: bool,
+    pub targeted_faults: bool,
     // The following are maximums.
     pub write_interval: Duration,
     pub fault_interval: Duration,
@@ -56,7 +56,7 @@ impl Settings {
             checkpoint_frames: pick([20, 100, u64::MAX]),
             retained_frames: pick([5, 50, u64::MAX]),
             writers: pick([1, 2, 4]),
-            aims_faults: !one_in(3),
+            targeted_faults: !one_in(3),
             write_interval: Duration::from_millis(pick([200, 1_000, 2_000])),
             fault_interval: Duration::from_millis(pick([1_000, 2_000, 5_000])),
             network_latency: Duration::from_micros(pick([100, 1_000, 15_000])),

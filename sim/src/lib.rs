@@ -13,7 +13,7 @@ mod thread;
 
 use std::time::Duration;
 
-pub use network::Link;
+pub use network::LinkQuality;
 pub use process::{Host, Process};
 pub use scenario::scenario;
 pub use syscalls::exit;

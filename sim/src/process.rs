@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use crate::network::Link;
+use crate::network::LinkQuality;
 use crate::{kernel, thread};
 
 /// A machine on the simulated network.
@@ -23,7 +23,7 @@ impl Host {
     }
 
     /// Sets the properties of the path to another host. The reverse path has its own.
-    pub fn set_link(self, to: Self, link: Link) {
+    pub fn set_link(self, to: Self, link: LinkQuality) {
         kernel::with(|kernel| kernel.network.set_link(self, to, link));
     }
 

@@ -19,7 +19,7 @@ use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::{Errno, Result};
 use rustix::net::{self, AddressFamily, SendFlags, Shutdown, SocketFlags, SocketType};
 
-pub use self::transit::Link;
+pub use self::transit::LinkQuality;
 use self::transit::{Packet, Transit};
 use crate::process::{Host, Process};
 
@@ -128,7 +128,7 @@ impl Network {
 
 /// Faults.
 impl Network {
-    pub(crate) fn set_link(&mut self, from: Host, to: Host, link: Link) {
+    pub(crate) fn set_link(&mut self, from: Host, to: Host, link: LinkQuality) {
         self.transit.links.insert((from, to), link);
     }
 

@@ -17,14 +17,14 @@ const FULL_BUFFER_DELAY: Duration = Duration::from_millis(1);
 
 /// The path from one host to another.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Link {
+pub struct LinkQuality {
     /// A packet takes between half of this and all of it.
     pub latency: Duration,
     /// The probability that a packet must be retransmitted; 1 is a partition.
     pub loss: f64,
 }
 
-impl Default for Link {
+impl Default for LinkQuality {
     fn default() -> Self {
         Self { latency: Duration::from_micros(100), loss: 0.0 }
     }
@@ -52,7 +52,7 @@ struct Flow {
 
 pub(super) struct Transit {
     pub random: ChaCha8Rng,
-    pub links: BTreeMap<Path, Link>,
+    pub links: BTreeMap<Path, LinkQuality>,
     powered_off: BTreeSet<Host>,
     flows: BTreeMap<SocketId, Flow>,
 }
