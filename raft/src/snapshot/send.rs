@@ -19,7 +19,7 @@ use crate::endpoint::Endpoint;
 use crate::network::convert;
 use crate::network::local::Uuid;
 use crate::network::peers::Peer;
-use crate::types::{TypeConfig, Vote, log_id};
+use crate::types::{Raft, TypeConfig, Vote, log_id};
 
 /// Delay after a failed transfer, because starting one scans every queue file.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -113,8 +113,9 @@ async fn try_send(
         ..wire::InstallSnapshotRequest::default()
     };
     if is_witness {
-        // A voter that lacks an entry did not help to commit it. A learner may be about to replace one that did.
-        let is_voter = endpoint.raft().is_some_and(|raft| raft.voter_ids().any(|id| id == target));
+        // A voter that lacks an entry did not help to commit it. Until its promotion is committed, it may lack entries
+        // that only the witness it replaces has.
+        let is_voter = endpoint.raft().is_some_and(|raft| is_committed_voter(&raft, target));
         if !is_voter && Some(snapshot.index.0) > endpoint.replicated_index() {
             return Err(SendError::Broken(format!("too few data members have entry {snapshot}")));
         }
@@ -135,6 +136,10 @@ async fn try_send(
         Err(_) => offer.expire(),
     }
     installed
+}
+
+fn is_committed_voter(raft: &Raft, member: NodeId) -> bool {
+    raft.metrics().borrow_watched().committed_membership_config.voter_ids().any(|id| id == member)
 }
 
 async fn install(

@@ -111,9 +111,12 @@ pub(crate) fn check_space(endpoint: &Endpoint, running: &Running) -> Result<(), 
     }
 }
 
-/// Returns by how many entries a new data voter may lag, at most `limit`: the witnesses must still have them.
+/// Returns by how many entries a new voter may lag, at most `limit`: the leader and the witnesses must still have them.
 pub(crate) fn promotion_lag(log: &CommitLog, mut limit: u64) -> u64 {
     let last = log.last().map_or(0, |id| id.index.0);
+    if let Some(purged) = log.purged() {
+        limit = limit.min(last.saturating_sub(purged.index.0));
+    }
     let is_near = |lag| {
         let offset = log.offset_near(LogIndex(last.saturating_sub(lag)));
         offset.is_some_and(|offset| log.end().0.saturating_sub(offset.0) <= SEGMENT_SIZE)

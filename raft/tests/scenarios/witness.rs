@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options};
@@ -101,7 +101,7 @@ async fn replace(cluster: &Cluster, old: u64, node: u64) {
     wait_flushed(cluster, node, last).await;
     let deadline = soon();
     while let Err(error) = leader.promote(id, deadline).await {
-        assert!(std::time::Instant::now() < deadline, "{error}");
+        assert!(Instant::now() < deadline, "{error}");
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     leader.remove(old, soon()).await.expect("removed");
@@ -186,6 +186,51 @@ async fn a_new_witness_receives_the_entries_that_the_slave_lacks() {
     cluster.start(slave).await.expect("restarts");
     wait_caught_up(&cluster, slave, last).await;
     assert_eq!(cluster.member(slave).applied.count(), cluster.member(master).applied.count());
+    cluster.stop().await;
+}
+
+/// Adds a second witness as a learner, and commits entries without it and the slave. Returns its number and its id.
+async fn add_lagging_witness(cluster: &mut Cluster) -> (u64, u64) {
+    let (master, slave) = roles(cluster).await;
+    let node = cluster.joining_as(Role::Witness).await.expect("starts");
+    let added = cluster.group(master).add_learner("b4", &cluster.address(node), soon()).await.expect("added");
+    wait_flushed(cluster, node, added.index.0).await;
+    cluster.group(node).set_capacity_check(Arc::new(Disk { accepts_entries: false }));
+    cluster.kill(slave).await;
+    for _ in 0..80 {
+        cluster.propose_anywhere(&[1; 4_000]).await;
+    }
+    (node, added.id)
+}
+
+#[apply(simulated!)]
+async fn a_witness_that_needs_a_snapshot_is_not_promoted() {
+    let (_dir, mut cluster) = pair().await;
+    let (master, _) = roles(&cluster).await;
+    let (_, id) = add_lagging_witness(&mut cluster).await;
+    cluster.raise_floor(master, u64::MAX, 0);
+    until("the master purges", || log(&cluster, master).is_some_and(|log| log.purged().is_some())).await;
+    let result = cluster.group(master).promote(id, Instant::now() + Duration::from_secs(1)).await;
+    assert!(matches!(result, Err(MemberError::TargetBehind { .. })), "{result:?}");
+    cluster.stop().await;
+}
+
+#[apply(simulated!)]
+async fn a_witness_does_not_skip_entries_to_commit_its_own_promotion() {
+    let (_dir, mut cluster) = pair().await;
+    let (master, slave) = roles(&cluster).await;
+    let (node, id) = add_lagging_witness(&mut cluster).await;
+    let flushed = cluster.group(node).status().flushed;
+    let result = cluster.group(master).promote(id, Instant::now() + Duration::from_secs(1)).await;
+    assert!(matches!(result, Err(MemberError::Unknown(_))), "{result:?}");
+    cluster.raise_floor(master, u64::MAX, SEGMENT);
+    wait_for_log_start(&cluster, master, SEGMENT).await;
+    cluster.kill(node).await;
+    cluster.start(node).await.expect("restarts with disk space");
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(cluster.group(node).status().flushed, flushed, "only the old witness has a second copy");
+    cluster.start(slave).await.expect("restarts");
+    wait_flushed(&cluster, node, cluster.propose_anywhere(b"after").await.id.index.0).await;
     cluster.stop().await;
 }
 
@@ -296,7 +341,7 @@ async fn an_uncommitted_removal_of_the_slave_releases_nothing() {
     fill(&cluster, "a", 100).await;
     cluster.group(WITNESS).set_capacity_check(Arc::new(Disk { accepts_entries: false }));
     // Long enough for the witness to act on the leader's heartbeats, were they wrong.
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(3);
+    let deadline = Instant::now() + std::time::Duration::from_secs(3);
     let error =
         cluster.group(master).remove(slave, deadline).await.expect_err("the witness rejects the entry");
     assert!(matches!(error, MemberError::Unknown(_)), "{error}");
