@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use mq_store::{GroupFiles, StateStore, StoreError};
 
 use super::start::start_raft;
+use super::stop::stop_raft;
 use super::{Inner, RaftGroup, STOP_TIMEOUT};
 use crate::bootstrap::Start;
 use crate::context::{Context, FileChange, Owner};
@@ -77,7 +78,7 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
     inner.cx.endpoint.take_raft();
     inner.running_tasks.lock().abort_all();
     inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
-    if tokio::time::timeout(STOP_TIMEOUT, running.raft.shutdown()).await.is_err() {
+    if !stop_raft(inner, &running.raft).await {
         let error = StartError::Raft(format!("raft did not stop within {STOP_TIMEOUT:?}"));
         inner.cx.raise(&error);
         return Err(error);

@@ -79,7 +79,7 @@ impl RaftGroup {
         inner.tasks.lock().abort_all();
         inner.running_tasks.lock().abort_all();
         if let Some(running) = running {
-            if tokio::time::timeout(STOP_TIMEOUT, running.raft.shutdown()).await.is_err() {
+            if !stop_raft(inner, &running.raft).await {
                 tracing::error!(group = %inner.cx.config.group, "raft did not stop within {STOP_TIMEOUT:?}");
             }
             if let Err(error) = running.apply.lock().await.stop(checkpoint).await {
@@ -94,6 +94,14 @@ impl RaftGroup {
             tracing::warn!(group = %inner.cx.config.group, "the state is still in use after {STOP_TIMEOUT:?}");
         }
     }
+}
+
+/// Returns whether Raft has stopped within [`STOP_TIMEOUT`].
+pub(super) async fn stop_raft(inner: &Inner, raft: &Raft) -> bool {
+    let raft = raft.clone();
+    // In its own task: if openraft's shutdown is cancelled, every pending and later request panics.
+    let stopped = inner.cx.runtime.spawn(async move { raft.shutdown().await });
+    tokio::time::timeout(STOP_TIMEOUT, stopped).await.is_ok()
 }
 
 /// Leaves the network immediately after a fatal error, so that the other members elect a leader.
@@ -124,7 +132,7 @@ pub(super) async fn stop_on_fatal(inner: Arc<Inner>) {
     inner.cx.endpoint.close();
     inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
     if let Some(running) = inner.cx.running() {
-        drop(tokio::time::timeout(STOP_TIMEOUT, running.raft.shutdown()).await);
+        stop_raft(&inner, &running.raft).await;
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod reversions;
 mod revocable;
 
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -122,6 +123,19 @@ fn encode_append(
 fn is_behind_purge(endpoint: &Endpoint, request: &AppendRequest) -> bool {
     let purged = || Some(endpoint.log()?.purged()?.index.0);
     request.entries.is_empty() && request.prev_log_id.map(|id| id.index) < purged()
+}
+
+/// Ends `requests` once this member has left `term`. openraft would read on in a log that the next leader has truncated.
+fn during_term(
+    endpoint: &Endpoint,
+    term: u64,
+    mut requests: impl Stream<Item = AppendRequest> + Unpin + 'static,
+) -> impl Stream<Item = AppendRequest> + 'static {
+    let files = endpoint.owner().map(|owner| owner.context().files.clone());
+    futures::stream::poll_fn(move |context| match files.as_ref().and_then(|files| files.vote()) {
+        Some(vote) if vote.term <= term => requests.poll_next_unpin(context),
+        _ => Poll::Ready(None),
+    })
 }
 
 impl MemberClient {
@@ -315,6 +329,7 @@ impl MemberClient {
         if self.to_witness {
             skip_ahead(&self.endpoint, self.receiver(), first.vote).await;
         }
+        let input = during_term(&self.endpoint, first.vote.leader_id.term, input);
         let input =
             Box::pin(pace_commits(futures::stream::iter([first]).chain(input), commit_pacing::INTERVAL));
         let stall = self.endpoint.append_stall;

@@ -74,6 +74,17 @@ async fn a_stream_ends_where_the_log_is_purged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stream_takes_no_request_after_its_term() {
+    let mut fixture = Fixture::new().await;
+    let term = fixture.vote.leader_id.term;
+    for (stream_term, taken) in [(term, 1), (term - 1, 0)] {
+        let requests = futures::stream::iter([fixture.request()]);
+        assert_eq!(during_term(&fixture.client.endpoint, stream_term, requests).count().await, taken);
+    }
+    fixture.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_commit_of_a_later_term_is_not_sent() {
     let mut fixture = Fixture::new().await;
     let term = fixture.vote.leader_id.term;

@@ -1,6 +1,7 @@
 //! A node whose disk hangs gives up leadership before any election timer fires.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use macro_rules_attribute::apply;
@@ -11,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::hooked_fs::{Hook, HookedFs};
-use crate::support::simulated;
+use crate::support::{simulated, soon};
 
 /// Blocks file syncs while the disk is set to hang.
 #[derive(Debug, Default)]
@@ -138,5 +139,31 @@ async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
         .is_ok_and(|len| len > 0)
     {}
     gate.set(false);
+    cluster.stop().await;
+}
+
+#[apply(simulated!)]
+async fn a_shutdown_that_times_out_panics_no_request() {
+    static PANICKED: AtomicBool = AtomicBool::new(false);
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        PANICKED.store(true, Ordering::Relaxed);
+        report(info);
+    }));
+    let (_dir, gates, mut cluster) = gated_cluster(Options::default()).await;
+    let (leader, term) = cluster.leader().await;
+    let follower = leader % 3 + 1;
+    let gate = &gates[usize::try_from(follower - 1).expect("fits in usize")];
+    // The follower's core waits for the sync of its vote, and the new leader's requests wait for the core.
+    gate.set(true);
+    cluster.group(leader).transfer_leadership(Some(follower % 3 + 1), soon()).await.expect("transferred");
+    cluster.leader_after(term).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    tokio::join!(cluster.group(follower).shutdown(), async {
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        gate.set(false);
+    });
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(!PANICKED.load(Ordering::Relaxed));
     cluster.stop().await;
 }
