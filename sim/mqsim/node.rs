@@ -165,6 +165,7 @@ impl Node {
     pub async fn serve(self: Arc<Self>) {
         let (fs, node) = (self.record.lock().fs.clone(), self.clone());
         fs.intercept(self.clone());
+        self.record.lock().synced.is_unknown = self.role == Role::Witness;
         let on_fatal = Arc::new(move |fatal: mq_raft::Fatal| node.fail(fatal.exit(), &fatal));
         let deps = Deps { fs: Arc::new(fs), clock: self.clone(), random: Random::from_os(), on_fatal };
         let transport = Transport::bind(&self.member().raft_address).await.expect("the port is free");

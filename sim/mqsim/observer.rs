@@ -21,21 +21,24 @@ pub struct Synced {
     /// That of its latest log, which still acknowledges entries while the group stops.
     watermark: Option<Arc<dyn FlushedWatermark>>,
     highest: BTreeMap<Term, LogIndex>,
+    /// Set while a witness starts. It can acknowledge recovered entries before the simulator gets its log.
+    pub is_unknown: bool,
 }
 
 impl Synced {
-    fn update(&mut self, newer: Option<Arc<dyn FlushedWatermark>>) {
+    pub fn update(&mut self, newer: Option<Arc<dyn FlushedWatermark>>) {
         for id in self.watermark.iter().chain(&newer).filter_map(|watermark| watermark.flushed()) {
             let index = self.highest.entry(id.term).or_insert(id.index);
             *index = id.index.max(*index);
         }
+        self.is_unknown &= newer.is_none();
         self.watermark = newer.or(self.watermark.take());
     }
 
     pub fn includes(&mut self, id: EntryId) -> bool {
         // The node's own observer may be waiting for a lock.
         self.update(None);
-        self.highest.range(id.term..).any(|(_, index)| *index >= id.index)
+        self.is_unknown || self.highest.range(id.term..).any(|(_, index)| *index >= id.index)
     }
 }
 

@@ -18,6 +18,7 @@ struct CheckedState {
 
 pub fn factory(node: Arc<Node>) -> MakeApply {
     Arc::new(move |deps| {
+        node.record.lock().synced.update(Some(deps.log.watermark()));
         let view = AppliedLog::default();
         let state = KeptState::open(deps.clone(), &view, node.settings.checkpoint_frames)?;
         let (applied, items) = (view.applied(), view.items());
