@@ -153,6 +153,10 @@ impl LogStorage {
         let mut entries = self.read(from, to, self.read_bytes).await?;
         let mut corrupt = true;
         while entries.is_empty() && corrupt && tokio::time::Instant::now() < until {
+            // The caller keeps the state open, which a restart or a shutdown waits for.
+            if self.log.is_stopped() {
+                return Err(io::Error::other(StoreError::Stopped));
+            }
             corrupt = self.corruption.present();
             entries = self.read(from, to, self.read_bytes).await?;
         }

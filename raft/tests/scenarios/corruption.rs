@@ -14,7 +14,7 @@ use super::purge::fill;
 use super::support::{simulated, soon, until};
 
 /// Flips a bit in the body of the frame at `offset` on member `id`.
-fn flip_bit(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
+pub fn flip_bit(cluster: &Cluster, id: u64, offset: u64) -> PathBuf {
     let size = cluster.member(id).config.segment_size;
     let base = offset - offset % size;
     let path = cluster.member(id).config.dir.join("commitlog").join(format!("{base:020}"));

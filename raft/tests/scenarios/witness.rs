@@ -13,6 +13,7 @@ use mq_raft::{
 use mq_store::{CommitLog, LogIndex};
 use tempfile::TempDir;
 
+use super::corruption::flip_bit;
 use super::purge::{fill, options, wait_for_log_start};
 use super::snapshots::{SEGMENT, wait_caught_up};
 use super::support::{shorten_timers, simulated, soon, until};
@@ -305,6 +306,29 @@ async fn a_corrupt_witness_that_knows_no_peer_recovers_once_a_leader_contacts_it
     cluster.start(master).await.expect("restarts");
     wait_flushed(&cluster, witness, last).await;
     wait_caught_up(&cluster, slave, last).await;
+    fail_over_to_lagging_slave(&mut cluster, 10).await;
+    cluster.stop().await;
+}
+
+#[apply(simulated!)]
+async fn a_witness_discards_its_log_while_apply_waits_for_a_corrupt_entry() {
+    let mut options = options();
+    options.limits.ring_bytes = 1 << 10;
+    let (_dir, mut cluster) = pair_with(options).await;
+    let last = fill(&cluster, "a", 5).await;
+    wait_flushed(&cluster, WITNESS, last).await;
+    for id in 1..=3 {
+        cluster.kill(id).await;
+    }
+    cluster.start(WITNESS).await.expect("restarts");
+    let offset = log(&cluster, WITNESS).and_then(|log| log.offset_near(LogIndex(last - 2))).expect("stored");
+    assert!(cluster.group(WITNESS).status().applied < Some(LogIndex(last - 2)));
+    flip_bit(&cluster, WITNESS, offset.0);
+    for id in [1, 2] {
+        cluster.start(id).await.expect("restarts");
+    }
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(cluster.group(WITNESS).status().applied >= Some(LogIndex(last)));
     fail_over_to_lagging_slave(&mut cluster, 10).await;
     cluster.stop().await;
 }

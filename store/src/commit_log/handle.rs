@@ -346,6 +346,13 @@ impl CommitLog {
         self.handle.stop();
     }
 
+    /// Returns whether [`Self::stop`] has been called.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.shared().tail.lock().stopping
+    }
+
     /// Returns the flushed watermark.
     #[must_use]
     pub fn watermark(&self) -> Arc<dyn FlushedWatermark> {
