@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use crate::settings::{FRAME_LIMIT, Settings};
 use crate::{clients, observer, operator, state};
 
+pub const GROUP: &str = "g";
 pub const DIR: &str = "/simulated/g";
 /// Nearly the shortest timeout that ends a process.
 const FATAL_DELAY: Duration = Duration::from_secs(4);
@@ -149,7 +150,7 @@ impl Node {
         let founders = (1..).zip(settings.layout.roles()).map(|(number, role)| member(number, number, *role));
         GroupConfig {
             cluster: "simulated".into(),
-            group: "g".into(),
+            group: GROUP.into(),
             node_name: name(self.number),
             members: if self.is_founder { founders.collect() } else { vec![self.member()] },
             join: !self.is_founder,
@@ -165,15 +166,16 @@ impl Node {
     pub async fn serve(self: Arc<Self>) {
         let (fs, node) = (self.record.lock().fs.clone(), self.clone());
         fs.intercept(self.clone());
-        self.record.lock().synced.is_unknown = self.role == Role::Witness;
         let on_fatal = Arc::new(move |fatal: mq_raft::Fatal| node.fail(fatal.exit(), &fatal));
         let deps = Deps { fs: Arc::new(fs), clock: self.clone(), random: Random::from_os(), on_fatal };
         let transport = Transport::bind(&self.member().raft_address).await.expect("the port is free");
+        let observed = Arc::new(OnceLock::new());
+        observer::spawn(self.clone(), transport.clone(), observed.clone());
         let started =
             RaftGroup::start(self.config(), transport.clone(), deps, state::factory(self.clone())).await;
         let group = started.unwrap_or_else(|error| self.fail(error.exit(), &error));
         group.set_capacity_check(self.clone());
-        observer::spawn(self.clone(), group.clone());
+        observed.get_or_init(|| group.clone());
         tokio::select! {
             () = clients::run(&self, &group) => {}
             () = operator::reconcile_members(&group) => {}

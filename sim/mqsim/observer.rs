@@ -3,10 +3,10 @@
 //! The observer is a thread of the node's process, because it may have to wait for one of the node's locks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mq_raft::{GroupState, GroupStatusView, RaftGroup, Role};
+use mq_raft::{GroupState, GroupStatusView, RaftGroup, Role, Transport};
 use mq_store::{CommitLog, EntryId, FlushedWatermark, LogIndex, Term};
 
 use crate::history;
@@ -21,8 +21,6 @@ pub struct Synced {
     /// That of its latest log, which still acknowledges entries while the group stops.
     watermark: Option<Arc<dyn FlushedWatermark>>,
     highest: BTreeMap<Term, LogIndex>,
-    /// Set while a witness starts. It can acknowledge recovered entries before the simulator gets its log.
-    pub is_unknown: bool,
 }
 
 impl Synced {
@@ -31,14 +29,13 @@ impl Synced {
             let index = self.highest.entry(id.term).or_insert(id.index);
             *index = id.index.max(*index);
         }
-        self.is_unknown &= newer.is_none();
         self.watermark = newer.or(self.watermark.take());
     }
 
     pub fn includes(&mut self, id: EntryId) -> bool {
         // The node's own observer may be waiting for a lock.
         self.update(None);
-        self.is_unknown || self.highest.range(id.term..).any(|(_, index)| *index >= id.index)
+        self.highest.range(id.term..).any(|(_, index)| *index >= id.index)
     }
 }
 
@@ -48,11 +45,16 @@ struct Observer {
     voters: [BTreeSet<u64>; 2],
 }
 
-pub fn spawn(node: Arc<Node>, group: RaftGroup) {
+/// The caller sets `group` once it has started.
+pub fn spawn(node: Arc<Node>, transport: Arc<Transport>, group: Arc<OnceLock<RaftGroup>>) {
     let mut observer = Observer { node, voters: Default::default() };
     std::thread::spawn(move || {
         loop {
-            observer.check(&group);
+            let watermark = transport.log(node::GROUP).map(|log| log.watermark());
+            observer.node.record.lock().synced.update(watermark);
+            if let Some(group) = group.get() {
+                observer.check(group);
+            }
             mq_sim::await_step();
         }
     });
@@ -79,8 +81,6 @@ fn fault_odds(before: &GroupStatusView, now: &GroupStatusView) -> Option<u64> {
 
 impl Observer {
     fn check(&mut self, group: &RaftGroup) {
-        let watermark = group.log().map(|log| log.watermark());
-        self.node.record.lock().synced.update(watermark);
         let status = group.status();
         self.check_failed_sync();
         self.check_identity(status.node_id);

@@ -134,6 +134,14 @@ impl Transport {
         &self.faults
     }
 
+    /// Returns the log from which a group serves its peers, which may begin before its start has returned.
+    #[cfg(feature = "testkit")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn log(&self, group: &str) -> Option<mq_store::CommitLog> {
+        self.groups.read().get(group)?.log()
+    }
+
     /// Permanently closes the listener and its connections, so that peers see a dead process.
     pub(crate) fn leave(&self) {
         self.sockets.end();
