@@ -1,7 +1,6 @@
 //! A node whose disk hangs gives up leadership before any election timer fires.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use macro_rules_attribute::apply;
@@ -144,12 +143,6 @@ async fn single_member_with_hung_disk_leaves_the_network_and_stops_in_time() {
 
 #[apply(simulated!)]
 async fn a_shutdown_that_times_out_panics_no_request() {
-    static PANICKED: AtomicBool = AtomicBool::new(false);
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        PANICKED.store(true, Ordering::Relaxed);
-        report(info);
-    }));
     let (_dir, gates, mut cluster) = gated_cluster(Options::default()).await;
     let (leader, term) = cluster.leader().await;
     let follower = leader % 3 + 1;
@@ -164,6 +157,6 @@ async fn a_shutdown_that_times_out_panics_no_request() {
         gate.set(false);
     });
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(!PANICKED.load(Ordering::Relaxed));
+    assert_eq!(mq_sim::take_panics(), 0);
     cluster.stop().await;
 }
