@@ -77,9 +77,14 @@ async fn a_stream_ends_where_the_log_is_purged() {
 async fn a_stream_takes_no_request_after_its_term() {
     let mut fixture = Fixture::new().await;
     let term = fixture.vote.leader_id.term;
-    for (stream_term, taken) in [(term, 1), (term - 1, 0)] {
-        let requests = futures::stream::iter([fixture.request()]);
-        assert_eq!(during_term(&fixture.client.endpoint, stream_term, requests).count().await, taken);
+    for (stream_term, taken) in [(term, 2), (term - 1, 1)] {
+        let vote = Vote::new_committed(stream_term, fixture.vote.leader_id.voted_for);
+        let (report, reports) = std::sync::mpsc::channel();
+        let requests = futures::stream::repeat(AppendRequest { vote, ..fixture.request() })
+            .take(2)
+            .inspect(move |_| report.send(()).expect("the test is running"));
+        fixture.client.open_stream(requests).await.expect("opened").take(2).count().await;
+        assert_eq!(reports.try_iter().count(), taken, "a stream of term {stream_term} in term {term}");
     }
     fixture.cluster.stop().await;
 }
