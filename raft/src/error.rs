@@ -409,7 +409,7 @@ pub enum MemberError {
         id: u64,
     },
     /// A learner lags too far to be promoted, or a data member too far for another to leave a pair.
-    #[error("node {id} is {behind} entries behind, at most {limit} are allowed")]
+    #[error("node {id} is {behind} entries behind, at most {limit} are allowed; retry when it has caught up")]
     TargetBehind {
         /// The member.
         id: u64,

@@ -85,9 +85,12 @@ struct LeaderView {
 }
 
 impl LeaderView {
+    fn lag_of(&self, id: NodeId) -> u64 {
+        self.last.saturating_sub(self.matched.get(&id).copied().unwrap_or(0))
+    }
+
     fn is_caught_up(&self, id: NodeId) -> bool {
-        let matched = self.matched.get(&id).copied().unwrap_or(0);
-        id == self.me || (self.responsive.contains(&id) && self.last.saturating_sub(matched) <= self.lag)
+        id == self.me || (self.responsive.contains(&id) && self.lag_of(id) <= self.lag)
     }
 
     /// Validates `step` and returns the resulting membership.
@@ -144,8 +147,8 @@ impl LeaderView {
 
     /// Returns the error that names the data voter of `members` with the largest lag.
     fn slowest_data_voter(&self, members: &Members) -> MemberError {
-        let lag = |id| (self.last.saturating_sub(self.matched.get(&id).copied().unwrap_or(0)), id);
-        let (behind, id) = witness::data_voters(members).map(lag).max().unwrap_or_default();
+        let (behind, id) =
+            witness::data_voters(members).map(|id| (self.lag_of(id), id)).max().unwrap_or_default();
         MemberError::TargetBehind { id, behind, limit: 0 }
     }
 
@@ -183,8 +186,7 @@ impl LeaderView {
     }
 
     fn check_target(&self, id: NodeId) -> Result<(), MemberError> {
-        let matched = self.matched.get(&id).copied().unwrap_or(0);
-        let behind = self.last.saturating_sub(matched);
+        let behind = self.lag_of(id);
         if behind > self.lag {
             return Err(MemberError::TargetBehind { id, behind, limit: self.lag });
         }
