@@ -108,12 +108,11 @@ impl RaftAppend for Handlers {
 impl link::Service for Handlers {
     async fn heartbeat(&self, request: wire::AppendRequest) -> Result<wire::AppendResponse, Status> {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
-        if let Some(vote) =
-            request.vote.filter(|_| endpoint.is_witness && endpoint.local.address_of(from).is_none())
-        {
-            endpoint.corruption.record_unknown_leader(vote.term);
-        }
-        let raft = endpoint.running()?;
+        let raft = endpoint.running().inspect_err(|_| {
+            if let Some(vote) = request.vote.filter(|_| endpoint.local.address_of(from).is_none()) {
+                endpoint.corruption.record_unknown_leader(vote.term);
+            }
+        })?;
         let times = LeaderTimes { lease: request.lease_time, due: request.due_time };
         let replicated = request.replicated.unwrap_or(0);
         let request = decode_append(&endpoint, request).await?;
