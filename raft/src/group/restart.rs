@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use mq_store::{GroupFiles, StateStore, StoreError};
+use mq_store::{GroupFiles, StoreError};
 
 use super::start::start_raft;
-use super::stop::stop_raft;
+use super::stop::{close_state, stop_raft};
 use super::{Inner, RaftGroup, STOP_TIMEOUT};
 use crate::bootstrap::Start;
 use crate::context::{Context, FileChange, Owner};
@@ -107,26 +107,4 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
         return Err(error);
     }
     Ok(())
-}
-
-/// Waits for all other references to the state, then closes it. RocksDB writes files while it closes, which
-/// must not overlap with moving or reopening its directory.
-pub(crate) async fn close_state(state_store: Option<Arc<StateStore>>) {
-    let Some(checkpoints) = state_store else { return };
-    let state = checkpoints.state();
-    drop_when_unique(checkpoints).await;
-    drop_when_unique(state).await;
-}
-
-async fn drop_when_unique<T: ?Sized + Send + Sync + 'static>(shared: Arc<T>) {
-    let weak = Arc::downgrade(&shared);
-    let mut shared = Some(shared);
-    // Repeat if a reader upgraded a weak reference in between.
-    while let Some(last) = shared {
-        while Arc::strong_count(&last) > 1 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        drop(tokio::task::spawn_blocking(move || drop(last)).await);
-        shared = weak.upgrade();
-    }
 }

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
+use mq_store::StateStore;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::restart::close_state;
 use super::{Inner, RaftGroup, STOP_TIMEOUT};
 use crate::context::Running;
 use crate::election::transfer::transfer_leadership;
@@ -102,6 +102,28 @@ pub(super) async fn stop_raft(inner: &Inner, raft: &Raft) -> bool {
     // In its own task: if openraft's shutdown is cancelled, every pending and later request panics.
     let stopped = inner.cx.runtime.spawn(async move { raft.shutdown().await });
     tokio::time::timeout(STOP_TIMEOUT, stopped).await.is_ok()
+}
+
+/// Waits for all other references to the state, then closes it. RocksDB writes files while it closes, which
+/// must not overlap with moving or reopening its directory.
+pub(super) async fn close_state(state_store: Option<Arc<StateStore>>) {
+    let Some(checkpoints) = state_store else { return };
+    let state = checkpoints.state();
+    drop_when_unique(checkpoints).await;
+    drop_when_unique(state).await;
+}
+
+async fn drop_when_unique<T: ?Sized + Send + Sync + 'static>(shared: Arc<T>) {
+    let weak = Arc::downgrade(&shared);
+    let mut shared = Some(shared);
+    // Repeat if a reader upgraded a weak reference in between.
+    while let Some(last) = shared {
+        while Arc::strong_count(&last) > 1 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        drop(tokio::task::spawn_blocking(move || drop(last)).await);
+        shared = weak.upgrade();
+    }
 }
 
 /// Leaves the network immediately after a fatal error, so that the other members elect a leader.
