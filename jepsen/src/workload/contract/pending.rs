@@ -22,6 +22,8 @@ use crate::workload::actor::{
 pub(super) const UNCHECKED: Timing = Timing::Half(Some(3_600));
 /// A relative delay starts at the due time that the broker last sampled.
 const SLACK_MS: u64 = 300;
+/// A leader does not count a check that another broker takes this long to pass on.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 const ENDED: i32 = 40_008;
 
 /// Sends a delayed message. Returns it with its receipt, and the earliest time at which it may be visible.
@@ -241,6 +243,7 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
     let absence = c.pick(&[Duration::ZERO, Duration::ZERO, 2 * lifetime]);
     tokio::time::sleep(absence).await;
     let (mut stream, mut checks, before) = (None, 0, c.conditions().await);
+    let (mut polled, mut limit) = (Instant::now(), checks_max);
     // Each loop ends with a decision or an expiry. A check that a fault loses still counts.
     for draft in [&ignored, &resolved] {
         while c.explain(&draft.mid).await?.state() == State::TransactionOpen {
@@ -260,6 +263,7 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
                 require!(!is_open, "lost", "{mid} is still open after the commit that a check asked for");
             }
             c.wait(format!("the end of transaction {}", draft.mid)).await?;
+            limit += u64::from(std::mem::replace(&mut polled, Instant::now()).elapsed() >= RELAY_TIMEOUT);
         }
         require!(
             began.elapsed() > absence + lifetime / 2,
@@ -271,7 +275,7 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
     c.unless_rewound()?;
     let is_exact = c.is_undisturbed(before).await;
     // A leader sends a check before it replicates the count.
-    require!(checks <= checks_max || !is_exact, "over-limit", "{checks} checks; the limit is {checks_max}");
+    require!(checks <= limit || !is_exact, "over-limit", "{checks} checks; the limit is {limit}");
     require!(checks > 0 || !is_exact, "unchecked", "{} expired without a check", ignored.mid);
     if is_exact || c.explain(&resolved.mid).await?.state() != State::TransactionExpired {
         c.enqueue(0, &resolved);
