@@ -1,6 +1,7 @@
 """Tests the test: a history of RocketMQ alone is valid, and each falsified copy of it is not."""
 
 import copy
+import itertools
 
 from applications import install
 from case import Run, case, expect_equal
@@ -48,6 +49,18 @@ FALSIFICATIONS = [
 ]
 
 
+def check_replays(run: Run, original: History) -> None:
+    """Only another member of a Go group may go back in an ordered topic."""
+    for group, is_handover in itertools.product(original.groups, (False, True)):
+        history = copy.deepcopy(original)
+        history.topic += "-replay"
+        received = [delivery for delivery in history.deliveries if delivery.group == group]
+        consumer = "another" if is_handover else received[0].consumer
+        history.deliveries += [delivery._replace(time=received[-1].time + n, consumer=consumer) for n, delivery in enumerate(received, 1)]
+        expected = set() if is_handover and "-go-" in group else {"overtaken"}
+        expect_equal(f"the anomalies of a replay to {consumer} in {group}", {anomaly["name"] for anomaly in history.anomalies(run)}, expected)
+
+
 @case("checker", install=install)
 def checker(run: Run) -> str:
     load = Load(run, start_rocketmq(run), [EVENTS, REMINDERS, PAYMENTS, ORDERS])
@@ -59,4 +72,5 @@ def checker(run: Run) -> str:
         falsify(history)
         for kills in (False, True):
             expect_equal(f"the anomalies of {history.topic}", {anomaly["name"] for anomaly in history.anomalies(run, kills)}, expected)
+    check_replays(run, load.histories[ORDERS])
     return f"{figures}; {len(FALSIFICATIONS)} falsified histories were rejected"

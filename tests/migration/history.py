@@ -54,6 +54,8 @@ class History:
     groups: list[str]
     sends: list[Send] = field(default_factory=list)
     deliveries: list[Delivery] = field(default_factory=list)
+    # When a Go consumer gives up a queue, it discards the uncommitted offsets of its other queues.
+    go_groups: set[str] = field(default_factory=set)
 
     def acknowledged(self) -> list[Send]:
         return [send for send in self.sends if send.broker]
@@ -92,7 +94,10 @@ class History:
             if send.decided:
                 yield send.decided, send.decided, "end", {"mid": send.body, "commit": send.action == "commit"}
         queues: dict[tuple[str, int], int] = {}
+        first_consumers: dict[tuple[str, str], str] = {}
         for delivery in self.deliveries:
+            if delivery.group in self.go_groups and first_consumers.setdefault((delivery.group, delivery.body), delivery.consumer) != delivery.consumer:
+                continue
             queue = queues.setdefault((delivery.broker, delivery.queue), len(queues))
             # The whole body is the id, so a damaged message is reported as a phantom.
             message = {"mid": delivery.body, "queue": queue, "offset": delivery.offset, "attempt": 1, "intact": True}

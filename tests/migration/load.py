@@ -114,7 +114,8 @@ class Load:
 
     def create(self, topic: Topic, groups: list[Group]) -> None:
         self.old.create_topic(topic.name, topic.queues, topic.type)
-        self.histories[topic] = History(topic.name, [group.name for group in groups])
+        go_groups = {group.name for group in groups if group.application.client == "go"}
+        self.histories[topic] = History(topic.name, [group.name for group in groups], go_groups=go_groups)
         for group in groups:
             self.groups[group.name] = group
             self.old.create_group(group.name)
