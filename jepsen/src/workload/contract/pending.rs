@@ -226,6 +226,15 @@ async fn next_check(
     Ok(Some((halves[0].mid().to_owned(), Receipt { offset, handle: String::new(), physical_offset })))
 }
 
+/// Returns whether a transaction is open. If so, the broker must have counted at most `checks_max` checks.
+async fn is_open(c: &mut Actor, mid: &str, checks_max: u64) -> Step<bool> {
+    let explanation = c.explain(mid).await?;
+    let (open, reason) = (explanation.state() == State::TransactionOpen, explanation.reason);
+    let is_within = (0..=checks_max).any(|count| reason.contains(&format!("producer: {count};")));
+    require!(!open || is_within, "over-limit", "{mid} may have {checks_max} checks: {reason}");
+    Ok(open)
+}
+
 /// Another producer is asked about an open transaction, not early and at most as often as configured. Checks count only
 /// while there is a producer.
 pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
@@ -243,10 +252,10 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
     let absence = c.pick(&[Duration::ZERO, Duration::ZERO, 2 * lifetime]);
     tokio::time::sleep(absence).await;
     let (mut stream, mut checks, before) = (None, 0, c.conditions().await);
-    let (mut polled, mut limit) = (Instant::now(), checks_max);
+    let (mut polled, mut slow_polls) = (Instant::now(), 0);
     // Each loop ends with a decision or an expiry. A check that a fault loses still counts.
     for draft in [&ignored, &resolved] {
-        while c.explain(&draft.mid).await?.state() == State::TransactionOpen {
+        while is_open(c, &draft.mid, checks_max).await? {
             while let Some((mid, named)) = next_check(c, sender == Sender::Remoting, &mut stream).await? {
                 let least = if mid == resolved.mid { Duration::from_secs(3) } else { after };
                 require!(
@@ -259,11 +268,12 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
                     Err(Stop::Rejected(ENDED, _)) if began.elapsed() > absence + lifetime => {}
                     result => result?,
                 }
-                let is_open = mid == resolved.mid && c.explain(&mid).await?.state() == State::TransactionOpen;
-                require!(!is_open, "lost", "{mid} is still open after the commit that a check asked for");
+                let is_lost = mid == resolved.mid && is_open(c, &mid, checks_max).await?;
+                require!(!is_lost, "lost", "{mid} is still open after the commit that a check asked for");
             }
             c.wait(format!("the end of transaction {}", draft.mid)).await?;
-            limit += u64::from(std::mem::replace(&mut polled, Instant::now()).elapsed() >= RELAY_TIMEOUT);
+            slow_polls +=
+                u64::from(std::mem::replace(&mut polled, Instant::now()).elapsed() >= RELAY_TIMEOUT);
         }
         require!(
             began.elapsed() > absence + lifetime / 2,
@@ -274,6 +284,7 @@ pub(super) async fn transaction_checks(c: &mut Actor) -> Step {
     }
     c.unless_rewound()?;
     let is_exact = c.is_undisturbed(before).await;
+    let limit = checks_max + slow_polls.min(checks_max / 2);
     // A leader sends a check before it replicates the count.
     require!(checks <= limit || !is_exact, "over-limit", "{checks} checks; the limit is {limit}");
     require!(checks > 0 || !is_exact, "unchecked", "{} expired without a check", ignored.mid);
