@@ -6,7 +6,7 @@ import itertools
 from applications import install
 from case import Run, case, expect_equal
 from cases_moves import EVENTS, ORDERS, PAYMENTS, REMINDERS
-from history import MILLISECOND, History, Send
+from history import MILLISECOND, SECOND, Delivery, History, Send
 from load import Load
 from moves import start_rocketmq
 
@@ -49,16 +49,17 @@ FALSIFICATIONS = [
 ]
 
 
-def check_replays(run: Run, original: History) -> None:
-    """Only another member of a Go group may go back in an ordered topic."""
-    for group, is_handover in itertools.product(original.groups, (False, True)):
-        history = copy.deepcopy(original)
-        history.topic += "-replay"
-        received = [delivery for delivery in history.deliveries if delivery.group == group]
-        consumer = "another" if is_handover else received[0].consumer
-        history.deliveries += [delivery._replace(time=received[-1].time + n, consumer=consumer) for n, delivery in enumerate(received, 1)]
-        expected = set() if is_handover and "-go-" in group else {"overtaken"}
-        expect_equal(f"the anomalies of a replay to {consumer} in {group}", {anomaly["name"] for anomaly in history.anomalies(run)}, expected)
+def check_replays(run: Run) -> None:
+    """In an ordered topic, only the successor of a Go consumer may go back: once, and by a few seconds."""
+    for is_go, successor, age_s, replays in itertools.product((True, False), ("new", "old"), (4, 11), (1, 2)):
+        history = History("replay", ["group"], go_groups={"group"} if is_go else set())
+        for offset, start in enumerate((SECOND, (1 + age_s) * SECOND)):
+            history.sends.append(Send(f"{offset},none,0", "producer", "ordered", start, key="key", end=start + 1, broker="a"))
+            history.deliveries.append(Delivery(start + 2, "group", "old", history.sends[-1].body, "a", 0, offset))
+        history.deliveries += [delivery._replace(time=60 * SECOND + n, consumer=successor) for n, delivery in enumerate(history.deliveries * replays)]
+        variant = (is_go, successor, age_s, replays)
+        expected = set() if variant == (True, "new", 4, 1) else {"overtaken"}
+        expect_equal(f"the anomalies of replay {variant}", {anomaly["name"] for anomaly in history.anomalies(run)}, expected)
 
 
 @case("checker", install=install)
@@ -72,5 +73,5 @@ def checker(run: Run) -> str:
         falsify(history)
         for kills in (False, True):
             expect_equal(f"the anomalies of {history.topic}", {anomaly["name"] for anomaly in history.anomalies(run, kills)}, expected)
-    check_replays(run, load.histories[ORDERS])
+    check_replays(run)
     return f"{figures}; {len(FALSIFICATIONS)} falsified histories were rejected"

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 from case import DEADLINE_S, Run, expect
 
 MILLISECOND, SECOND = 10**6, 10**9
+# Twice the interval at which a client commits its offsets.
+UNCOMMITTED_MAX = 10 * SECOND
 
 
 @dataclass
@@ -54,7 +56,6 @@ class History:
     groups: list[str]
     sends: list[Send] = field(default_factory=list)
     deliveries: list[Delivery] = field(default_factory=list)
-    # When a Go consumer gives up a queue, it discards the uncommitted offsets of its other queues.
     go_groups: set[str] = field(default_factory=set)
 
     def acknowledged(self) -> list[Send]:
@@ -83,6 +84,23 @@ class History:
                 deliveries.setdefault((delivery.group, keys[delivery.body]), []).append(max(delivery.time, since))
         return longest_gap_s(sends), longest_gap_s(deliveries)
 
+    def without_go_replays(self) -> Iterator[Delivery]:
+        """Yield the deliveries, except where a Go consumer repeats the last seconds of its predecessor in a queue.
+
+        When that client gives up one queue, it discards the uncommitted offsets of all others.
+        """
+        latest: dict[tuple[str, str, int], int] = {}
+        first: dict[tuple[str, str], Delivery] = {}
+        seen: set[tuple[str, str]] = set()
+        for delivery in self.deliveries:
+            latest[delivery.consumer, delivery.broker, delivery.queue] = delivery.time
+            original = first.setdefault((delivery.group, delivery.body), delivery)
+            is_handover = original.consumer != delivery.consumer and (delivery.consumer, delivery.body) not in seen
+            is_recent = latest[original.consumer, original.broker, original.queue] - original.time <= UNCOMMITTED_MAX
+            seen.add((delivery.consumer, delivery.body))
+            if not (delivery.group in self.go_groups and is_handover and is_recent):
+                yield delivery
+
     def operations(self) -> Iterator[tuple[int, int | None, str, dict[str, Any]]]:
         """Yield the start, the time of success, the function and the values of each operation."""
         for send in self.sends:
@@ -94,10 +112,7 @@ class History:
             if send.decided:
                 yield send.decided, send.decided, "end", {"mid": send.body, "commit": send.action == "commit"}
         queues: dict[tuple[str, int], int] = {}
-        first_consumers: dict[tuple[str, str], str] = {}
-        for delivery in self.deliveries:
-            if delivery.group in self.go_groups and first_consumers.setdefault((delivery.group, delivery.body), delivery.consumer) != delivery.consumer:
-                continue
+        for delivery in self.without_go_replays():
             queue = queues.setdefault((delivery.broker, delivery.queue), len(queues))
             # The whole body is the id, so a damaged message is reported as a phantom.
             message = {"mid": delivery.body, "queue": queue, "offset": delivery.offset, "attempt": 1, "intact": True}
