@@ -50,15 +50,15 @@ FALSIFICATIONS = [
 
 
 def check_replays(run: Run) -> None:
-    """In an ordered topic, only the successor of a Go consumer may go back: once, and by a few seconds."""
-    for is_go, successor, age_s, replays in itertools.product((True, False), ("new", "old"), (4, 11), (1, 2)):
+    """In an ordered topic, only the successor of a Go consumer may go back: once, in order, and by a few seconds."""
+    for is_go, successor, age_s, offsets in itertools.product((True, False), ("new", "old"), (4, 11), ((0, 1), (1, 0), (0, 1, 0, 1))):
         history = History("replay", ["group"], go_groups={"group"} if is_go else set())
         for offset, start in enumerate((SECOND, (1 + age_s) * SECOND)):
             history.sends.append(Send(f"{offset},none,0", "producer", "ordered", start, key="key", end=start + 1, broker="a"))
             history.deliveries.append(Delivery(start + 2, "group", "old", history.sends[-1].body, "a", 0, offset))
-        history.deliveries += [delivery._replace(time=60 * SECOND + n, consumer=successor) for n, delivery in enumerate(history.deliveries * replays)]
-        variant = (is_go, successor, age_s, replays)
-        expected = set() if variant == (True, "new", 4, 1) else {"overtaken"}
+        history.deliveries += [history.deliveries[offset]._replace(time=60 * SECOND + n, consumer=successor) for n, offset in enumerate(offsets)]
+        variant = (is_go, successor, age_s, offsets)
+        expected = set() if variant == (True, "new", 4, (0, 1)) else {"overtaken"}
         expect_equal(f"the anomalies of replay {variant}", {anomaly["name"] for anomaly in history.anomalies(run)}, expected)
 
 

@@ -85,19 +85,18 @@ class History:
         return longest_gap_s(sends), longest_gap_s(deliveries)
 
     def without_go_replays(self) -> Iterator[Delivery]:
-        """Yield the deliveries, except where a Go consumer repeats the last seconds of its predecessor in a queue.
+        """Yield the deliveries, except where a Go consumer repeats the last seconds of its predecessor in a queue, in order.
 
         When that client gives up one queue, it discards the uncommitted offsets of all others.
         """
-        latest: dict[tuple[str, str, int], int] = {}
+        latest: dict[tuple[str, str, int], Delivery] = {}
         first: dict[tuple[str, str], Delivery] = {}
-        seen: set[tuple[str, str]] = set()
         for delivery in self.deliveries:
-            latest[delivery.consumer, delivery.broker, delivery.queue] = delivery.time
+            previous = latest.get((delivery.consumer, delivery.broker, delivery.queue))
+            latest[delivery.consumer, delivery.broker, delivery.queue] = delivery
             original = first.setdefault((delivery.group, delivery.body), delivery)
-            is_handover = original.consumer != delivery.consumer and (delivery.consumer, delivery.body) not in seen
-            is_recent = latest[original.consumer, original.broker, original.queue] - original.time <= UNCOMMITTED_MAX
-            seen.add((delivery.consumer, delivery.body))
+            is_handover = original.consumer != delivery.consumer and (previous is None or previous.offset < delivery.offset)
+            is_recent = latest[original.consumer, original.broker, original.queue].time - original.time <= UNCOMMITTED_MAX
             if not (delivery.group in self.go_groups and is_handover and is_recent):
                 yield delivery
 
