@@ -15,7 +15,7 @@ use std::time::Duration;
 
 pub use network::LinkQuality;
 pub use process::{Host, Process};
-pub use scenario::{scenario, take_panics};
+pub use scenario::scenario;
 pub use syscalls::exit;
 
 /// Runs `main` as the first thread of a simulation, on host 127.0.0.1. When it returns, all other threads stop for good.

@@ -10,11 +10,6 @@ const TIME_LIMIT: Duration = Duration::from_secs(600);
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
 
-/// Returns the number of panics in this [`scenario`] since the last call, which then do not fail it.
-pub fn take_panics() -> usize {
-    PANICS.swap(0, Ordering::Relaxed)
-}
-
 /// Runs the body of the calling test in a simulation with the seed in `SEED`, by default 1.
 ///
 /// The test starts itself again, because a simulation needs a process of its own.
@@ -36,7 +31,7 @@ pub fn scenario(body: impl FnOnce() + Send) {
                 crate::kernel::abort(&format!("the test still runs after {TIME_LIMIT:?} of simulated time"))
             });
             body();
-            assert_eq!(take_panics(), 0, "a task or a thread has panicked");
+            assert_eq!(PANICS.load(Ordering::Relaxed), 0, "a task or a thread has panicked");
         });
     }
     let thread = std::thread::current();

@@ -157,6 +157,6 @@ async fn a_shutdown_that_times_out_panics_no_request() {
         gate.set(false);
     });
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(mq_sim::take_panics(), 0);
+    // `simulated!` fails the test if a task has panicked.
     cluster.stop().await;
 }
