@@ -10,6 +10,15 @@ use crate::error::{ApplyError, Fatal};
 
 type OnFatal = Arc<dyn Fn(Fatal) + Send + Sync>;
 
+/// On a full disk, a staged or temporary file is deleted or rewritten, but a directory would only be synced again.
+pub(crate) fn is_fatal_sync(error: &StoreError) -> bool {
+    match error {
+        StoreError::Io { op: "directory fsync", .. } => true,
+        StoreError::Io { op: "fsync" | "fdatasync", .. } => !error.is_no_space(),
+        _ => false,
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct FatalCell {
     group: Arc<str>,
@@ -50,7 +59,7 @@ impl FatalCell {
 
     /// Stops the group if a sync has failed in work that may otherwise fail, or whose caller may have been cancelled.
     pub(crate) fn raise_failed_sync(&self, error: &StoreError) {
-        if matches!(error, StoreError::Io { op: "fsync" | "fdatasync", .. }) && !error.is_no_space() {
+        if is_fatal_sync(error) {
             self.raise_store(error);
         }
     }

@@ -17,7 +17,7 @@ impl Interceptor for Node {
         if self.handle() != Some(Process::current()) {
             return;
         }
-        let is_sync = matches!(op, "fsync" | "fdatasync");
+        let is_sync = op.ends_with("sync");
         let stall = self.process.lock().stalled_until.map_or(Duration::ZERO, |until| until - Instant::now());
         std::thread::sleep(if is_sync {
             stall + up_to(self.settings.sync_time)

@@ -97,6 +97,7 @@ fn clean_if_failed<T>(cx: &Context, result: Result<T, FetchError>) -> Result<T, 
         && let Err(error) = remove_staging(&cx.files)
     {
         tracing::error!(group = %cx.config.group, %error, "failed to delete the staged snapshot");
+        cx.fatal.raise_failed_sync(&error);
     }
     result
 }

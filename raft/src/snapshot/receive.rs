@@ -24,6 +24,7 @@ use super::pin::stored_members;
 use super::progress::Progress;
 use crate::config::NodeId;
 use crate::context::{Owner, Running};
+use crate::fatal::is_fatal_sync;
 use crate::network::convert;
 use crate::network::local::KnownMember;
 use crate::types::{Vote, entry_id};
@@ -252,7 +253,7 @@ async fn install(
 /// Returns whether the group can continue, as when a reused file has been deleted or the disk is full.
 fn is_recoverable(error: &StoreError) -> bool {
     match error {
-        StoreError::Io { .. } => error.is_not_found() || error.is_no_space(),
+        StoreError::Io { .. } => !is_fatal_sync(error) && (error.is_not_found() || error.is_no_space()),
         StoreError::Divergence { .. } => false,
         _ => true,
     }

@@ -17,6 +17,11 @@ pub trait Hook: Send + Sync + std::fmt::Debug + 'static {
     /// Runs before a directory is created.
     fn before_create_dir(&self, _path: &Path) {}
 
+    /// Runs before each directory sync. An error fails the sync.
+    fn before_sync_dir(&self, _path: &Path) -> Result<()> {
+        Ok(())
+    }
+
     /// Runs before each write to a file. An error fails the write.
     fn before_write(&self, _path: &Path) -> Result<()> {
         Ok(())
@@ -104,6 +109,7 @@ impl FileSystem for HookedFs {
         OsFileSystem.copy(from, to)
     }
     fn sync_dir(&self, path: &Path) -> Result<()> {
+        self.hook.before_sync_dir(path)?;
         OsFileSystem.sync_dir(path)
     }
     fn exists(&self, path: &Path) -> Result<bool> {

@@ -1,7 +1,7 @@
 //! Snapshot transfers interrupted by a partition or a full disk.
 
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -135,6 +135,58 @@ async fn snapshot_on_a_full_disk_is_cleaned_up_and_retried() {
     cluster.set_file_system(follower, Arc::new(OsFileSystem));
     assert_converged(&cluster).await;
     cluster.stop().await;
+}
+
+/// Fails one sync of `dir` with `ENOSPC`: the first for which `is_due` holds.
+#[derive(Debug)]
+struct FailedDirSync {
+    dir: PathBuf,
+    is_due: fn(&Self) -> bool,
+    writes: FullDisk,
+    failed: AtomicBool,
+}
+
+impl Hook for FailedDirSync {
+    fn before_write(&self, path: &Path) -> Result<(), StoreError> {
+        self.writes.before_write(path)
+    }
+
+    fn before_sync_dir(&self, path: &Path) -> Result<(), StoreError> {
+        if path == self.dir && (self.is_due)(self) && !self.failed.swap(true, Ordering::Relaxed) {
+            return Err(StoreError::io("directory fsync", path, std::io::ErrorKind::StorageFull.into()));
+        }
+        Ok(())
+    }
+}
+
+async fn assert_dir_sync_is_fatal(writes: FullDisk, is_due: fn(&FailedDirSync) -> bool) {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster =
+        Cluster::started(3, root.path().to_path_buf(), short_timeouts()).await.expect("three members");
+    let (follower, _) = make_lagging_follower(&mut cluster).await;
+    let dir = cluster.member(follower).config.dir.clone();
+    let disk = Arc::new(FailedDirSync { dir, is_due, writes, failed: false.into() });
+    cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
+    cluster.start(follower).await.expect("starts on its old directory");
+    until("the sync fails", || disk.failed.load(Ordering::Relaxed)).await;
+    until("the member stops", || cluster.member(follower).fatal.lock().is_some()).await;
+    cluster.stop().await;
+}
+
+#[apply(simulated!)]
+async fn a_failed_directory_sync_before_a_download_is_fatal() {
+    assert_dir_sync_is_fatal(FullDisk::default(), |disk| disk.dir.join("staging").exists()).await;
+}
+
+#[apply(simulated!)]
+async fn a_failed_directory_sync_after_an_abandoned_download_is_fatal() {
+    let full = FullDisk { full: true.into(), ..FullDisk::default() };
+    assert_dir_sync_is_fatal(full, |disk| disk.writes.rejected.load(Ordering::Relaxed)).await;
+}
+
+#[apply(simulated!)]
+async fn a_failed_directory_sync_before_an_install_is_fatal() {
+    assert_dir_sync_is_fatal(FullDisk::default(), |disk| disk.dir.join("commitlog.new").exists()).await;
 }
 
 /// A disk on which scanning the local data for a transfer takes twice [`STALL_TIMEOUT`].

@@ -209,7 +209,7 @@ fn run(shared: &Shared, segments: impl Iterator<Item = LogOffset>) {
         match seal_segment(shared, base) {
             Ok(()) => {}
             // The next index would retry the sync of the directory.
-            Err(error @ StoreError::Io { op: "fsync" | "fdatasync", .. }) => {
+            Err(error @ StoreError::Io { op: "fsync" | "fdatasync" | "directory fsync", .. }) => {
                 tracing::warn!(%error, %base, "failed to sync sparse index; new segments will be scanned at the next start");
                 return;
             }

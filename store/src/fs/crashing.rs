@@ -204,7 +204,7 @@ impl CrashingFs {
         operation: impl FnOnce(&mut Disk) -> io::Result<T>,
     ) -> Result<T> {
         let mut state = self.begin(op, path);
-        while state.stalled && state.generation == self.generation && matches!(op, "fsync" | "fdatasync") {
+        while state.stalled && state.generation == self.generation && op.ends_with("sync") {
             let ended = Arc::clone(&state.stall_ended);
             state.stalled_syncs += 1;
             ended.wait(&mut state);
@@ -281,7 +281,7 @@ impl FileSystem for CrashingFs {
     }
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
-        self.change("fsync", path, |disk| disk.sync_dir(path))
+        self.change("directory fsync", path, |disk| disk.sync_dir(path))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {

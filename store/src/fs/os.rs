@@ -177,7 +177,7 @@ impl FileSystem for OsFileSystem {
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
         let directory = fs::File::open(path).map_err(|e| StoreError::io("open", path, e))?;
-        directory.sync_all().map_err(|e| StoreError::io("fsync", path, e))
+        directory.sync_all().map_err(|e| StoreError::io("directory fsync", path, e))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {
