@@ -142,7 +142,8 @@ def kills_during_commands(run: Run) -> str:
     migration.load.shorten_delays()
     victims, count = itertools.cycle([migration.leader, lambda: old.masters[MASTER], lambda: old.name_servers[0]]), 0
     for command in ("move", "back"):
-        running = [migration.spawn(command, [topic]) for topic in TOPICS]
+        # The time limit spans every restart of RocketMQ. Each stage has its own deadline.
+        running = [migration.spawn(command, [topic], "--within", "1h") for topic in TOPICS]
         while migration.await_next_stage(running):
             with migration.outage(next(victims)()):
                 time.sleep(2)
