@@ -10,7 +10,7 @@ use crate::error::{ApplyError, Fatal};
 
 type OnFatal = Arc<dyn Fn(Fatal) + Send + Sync>;
 
-/// On a full disk, a staged or temporary file is deleted or rewritten, but a directory would only be synced again.
+/// Excludes a file on a full disk, which its writer deletes or rewrites. A directory would only be synced again.
 pub(crate) fn is_fatal_sync(error: &StoreError) -> bool {
     match error {
         StoreError::Io { op: "directory fsync", .. } => true,
