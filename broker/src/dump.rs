@@ -1,14 +1,16 @@
 //! Decodes a broker group's log items and state rows for `mqbroker dump`.
 
+use bytes::Bytes;
 use mq_protocol::cluster::{
     AckCommand, ChangeInvisibleCommand, CheckTransactionCommand, ClientGoneCommand, CommitOffsetCommand,
-    DeliverCommand, DigestMarkCommand, EndTransactionCommand, FeatureLevelCommand, ProducerCommand,
-    RecallCommand, RequestModeCommand, RetentionCommand, SettingsCommand, SkippingCommitCommand,
-    SubscriptionCommand, SubscriptionGroupCommand, TimeCommand, TopicCommand,
+    ConsumerMemberCommand, DeliverCommand, DigestMarkCommand, EndTransactionCommand, FeatureLevelCommand,
+    ProducerCommand, PullCommitCommand, QueueLockCommand, RecallCommand, RequestModeCommand,
+    RetentionCommand, SendBackCommand, SettingsCommand, SkippingCommitCommand, SubscriptionCommand,
+    SubscriptionGroupCommand, TimeCommand, TopicCommand,
 };
 use mq_protocol::command;
 use mq_protocol::message::properties::{Properties, name};
-use mq_protocol::message::{MessageItem, MessagePointer, Record};
+use mq_protocol::message::{MessageItem, MessagePointer, Record, Relocation};
 use mq_store::dump::{Describe, Line, Value, hex};
 use mq_store::item::ItemView;
 use prost::Message;
@@ -17,6 +19,16 @@ use crate::state::{FAMILIES, describe_row};
 
 /// Length of the body prefix that is printed by default.
 const PREVIEW_BYTES: usize = 64;
+
+/// Kinds that keep the field `bytes` beside their decoded fields, because released output has it.
+const KINDS_WITH_BYTES: [u8; 6] = [
+    command::RELOCATE,
+    command::RESET_OFFSET,
+    command::QUEUE_LOCK,
+    command::CONSUMER_MEMBER,
+    command::SEND_BACK,
+    command::PULL_COMMIT,
+];
 
 /// Describes the log items and state rows of a broker group.
 #[derive(Clone, Copy, Debug)]
@@ -31,20 +43,20 @@ impl Describe for Messages {
     }
 
     fn item(&self, item: &ItemView, line: Line) -> Line {
-        let line = line.with("kind", command::kind_name(item.kind)).with("version", u32::from(item.version));
+        let mut line =
+            line.with("kind", command::kind_name(item.kind)).with("version", u32::from(item.version));
         let fields = match item.kind {
-            command::MESSAGE => self.message(item),
+            command::MESSAGE => self.message(&item.body, item.flags),
             command::POINTER => pointer(item),
-            kind => {
-                return match command_text(kind, item) {
-                    Some(text) => line.with("command", text),
-                    None => line.with("bytes", hex(&item.body)),
-                };
-            }
+            command::RELOCATE => self.relocation(item),
+            kind => Ok(Vec::from_iter(command_text(kind, item).map(|text| ("command", text.into())))),
         };
-        match fields {
-            Ok(fields) => Line { fields: [line.fields, fields].concat(), ..line },
-            Err(problem) => line.with("problem", problem).with("bytes", hex(&item.body)),
+        let is_decoded = fields.as_ref().is_ok_and(|fields| !fields.is_empty());
+        line.fields.extend(fields.unwrap_or_else(|problem| vec![("problem", problem.into())]));
+        if is_decoded && !KINDS_WITH_BYTES.contains(&item.kind) {
+            line
+        } else {
+            line.with("bytes", hex(&item.body))
         }
     }
 
@@ -54,8 +66,8 @@ impl Describe for Messages {
 }
 
 impl Messages {
-    fn message(&self, item: &ItemView) -> Result<Vec<(&'static str, Value)>, String> {
-        let message = MessageItem::parse(&item.body, item.flags).map_err(|error| error.to_string())?;
+    fn message(&self, body: &Bytes, flags: u8) -> Result<Vec<(&'static str, Value)>, String> {
+        let message = MessageItem::parse(body, flags).map_err(|error| error.to_string())?;
         let record = Record::parse(&message.record).map_err(|error| error.to_string())?;
         let properties = Properties::parse(record.properties).map_err(|error| error.to_string())?;
         let body_len = if self.bodies { record.body.len() } else { record.body.len().min(PREVIEW_BYTES) };
@@ -73,6 +85,12 @@ impl Messages {
             ("body_bytes", (record.body.len() as u64).into()),
             ("body", String::from_utf8_lossy(&record.body[..body_len]).into_owned().into()),
         ])
+    }
+
+    fn relocation(&self, item: &ItemView) -> Result<Vec<(&'static str, Value)>, String> {
+        let relocation = Relocation::parse(&item.body).map_err(|error| error.to_string())?;
+        let message = self.message(&relocation.body, relocation.flags)?;
+        Ok([vec![("original_offset", relocation.name.into())], message].concat())
     }
 }
 
@@ -106,7 +124,11 @@ fn command_text(kind: u8, item: &ItemView) -> Option<String> {
         command::CHECK_TRANSACTION => text::<CheckTransactionCommand>(item),
         command::RECALL => text::<RecallCommand>(item),
         command::TOPIC => text::<TopicCommand>(item),
-        command::COMMIT_OFFSET => text::<CommitOffsetCommand>(item),
+        command::COMMIT_OFFSET | command::RESET_OFFSET => text::<CommitOffsetCommand>(item),
+        command::QUEUE_LOCK => text::<QueueLockCommand>(item),
+        command::CONSUMER_MEMBER => text::<ConsumerMemberCommand>(item),
+        command::SEND_BACK => text::<SendBackCommand>(item),
+        command::PULL_COMMIT => text::<PullCommitCommand>(item),
         command::SUBSCRIPTION_GROUP => text::<SubscriptionGroupCommand>(item),
         command::SUBSCRIPTION => text::<SubscriptionCommand>(item),
         command::SKIPPING_COMMIT => text::<SkippingCommitCommand>(item),

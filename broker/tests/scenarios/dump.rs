@@ -5,12 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::support::{Client, dev_config, message, put_topic, receive};
+use bytes::Bytes;
 use mq_broker::dump::Messages;
 use mq_broker::{Broker, Deps};
-use mq_protocol::v2;
+use mq_protocol::message::{Origin, RecordBuilder, Release, Relocation, Trailer};
+use mq_protocol::{command, v2};
 use mq_runtime::shutdown::Shutdown;
 use mq_store::dump::data_dir::{DataDirDump, DumpError};
-use mq_store::dump::{Line, Value, Wanted};
+use mq_store::dump::{Describe, Line, Value, Wanted, hex};
+use mq_store::item::ItemView;
 use mq_store::{Backend, FileSystem, LogOffset, OsFileSystem};
 
 fn dump_lines(dump: &DataDirDump) -> Result<Vec<Line>, DumpError> {
@@ -153,4 +156,60 @@ async fn dump_reads_a_stopped_node_without_modifying_it() {
     let _permit = crate::support::test_permit().await;
     check_dump(Backend::Memory).await;
     check_dump(Backend::Rocks).await;
+}
+
+fn describe(kind: u8, body: &[u8]) -> Line {
+    let body = Bytes::copy_from_slice(body);
+    let item = ItemView { kind, flags: 0, version: command::VERSION, position: 0, body };
+    Messages { bodies: true }.item(&item, Line::new("item"))
+}
+
+#[test]
+fn every_command_is_decoded() {
+    let undecoded: Vec<_> = (0..=u8::MAX)
+        .filter(|kind| command::required_level(*kind, command::VERSION).is_some())
+        .filter(|kind| ![command::MESSAGE, command::POINTER, command::RELOCATE].contains(kind))
+        .filter(|kind| field(&describe(*kind, &[]), "command").is_empty())
+        .map(command::kind_name)
+        .collect();
+    assert_eq!(undecoded, [""; 0]);
+}
+
+#[test]
+fn released_fields_of_commands_remain() {
+    use command::{CONSUMER_MEMBER, PULL_COMMIT, QUEUE_LOCK, RESET_OFFSET, SEND_BACK};
+    for kind in [RESET_OFFSET, QUEUE_LOCK, CONSUMER_MEMBER, SEND_BACK, PULL_COMMIT] {
+        assert_eq!(field(&describe(kind, &[8, 1]), "bytes"), "0801", "{}", command::kind_name(kind));
+    }
+}
+
+/// Once its segment is purged, the relocation is the only copy of a pending message.
+#[test]
+fn a_relocated_message_is_decoded() {
+    let host = std::net::SocketAddr::from(([127, 0, 0, 1], 8081));
+    let record = RecordBuilder {
+        queue_id: 3,
+        flag: 0,
+        system_flag: 0,
+        born_timestamp: 0,
+        born_host: host,
+        store_host: host,
+        reconsume_times: 0,
+        prepared_offset: 0,
+        body: b"pending",
+        topic: "t",
+        properties: b"",
+    };
+    let trailer =
+        Trailer { topic_id: 1, incarnation: 1, origin: Origin::Anonymous, release: Release::AtOnce };
+    let body = Bytes::from([&record.encode().expect("within the limits")[..], &trailer.encode()].concat());
+    let relocation = Relocation { name: 128, from: 256, store_time: 7, flags: trailer.flags(), body };
+    let item = [&relocation.head()[..], &relocation.body].concat();
+
+    let line = describe(command::RELOCATE, &item);
+    let fields = ["original_offset", "topic", "queue", "body", "bytes"].map(|name| field(&line, name));
+    assert_eq!(fields, ["128", "t", "3", "pending", &hex(&item)]);
+    let truncated = describe(command::RELOCATE, &item[..9]);
+    assert!(field(&truncated, "problem").contains("relocation header"), "{truncated:?}");
+    assert_eq!(field(&truncated, "bytes"), hex(&item[..9]));
 }
