@@ -1,4 +1,4 @@
-//! A file system wrapper with hooks that delay syncs and fail writes.
+//! A file system wrapper with hooks that delay or fail syncs and fail writes.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -13,6 +13,11 @@ type Result<T> = std::result::Result<T, StoreError>;
 pub trait Hook: Send + Sync + std::fmt::Debug + 'static {
     /// Runs before each file sync, with the number of bytes written since the previous one.
     fn before_sync(&self, _bytes: u64) {}
+
+    /// Runs after each file sync. An error fails the sync.
+    fn after_sync(&self, _path: &Path) -> Result<()> {
+        Ok(())
+    }
 
     /// Runs before a directory is created.
     fn before_create_dir(&self, _path: &Path) {}
@@ -47,8 +52,10 @@ struct HookedFile {
 }
 
 impl HookedFile {
-    fn before_sync(&self) {
+    fn sync(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         self.hook.before_sync(self.unsynced.swap(0, Ordering::Relaxed));
+        sync()?;
+        self.hook.after_sync(self.file.path())
     }
 }
 
@@ -63,12 +70,10 @@ impl File for HookedFile {
         self.file.read_at(buf, offset)
     }
     fn sync_data(&self) -> Result<()> {
-        self.before_sync();
-        self.file.sync_data()
+        self.sync(|| self.file.sync_data())
     }
     fn sync_all(&self) -> Result<()> {
-        self.before_sync();
-        self.file.sync_all()
+        self.sync(|| self.file.sync_all())
     }
     fn set_len(&self, len: u64) -> Result<()> {
         self.file.set_len(len)

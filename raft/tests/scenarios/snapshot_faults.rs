@@ -90,32 +90,52 @@ async fn data_received_before_a_partition_is_not_fetched_again() {
     cluster.stop().await;
 }
 
-/// Fails writes of staged files with `ENOSPC`.
+/// Fails writes of staged files with `ENOSPC`, or their syncs, as a file system that allocates late does.
 #[derive(Debug, Default)]
 struct FullDisk {
     full: AtomicBool,
+    allocates_late: bool,
     rejected: AtomicBool,
 }
 
-impl Hook for FullDisk {
-    fn before_write(&self, path: &Path) -> Result<(), StoreError> {
+impl FullDisk {
+    fn allocate(&self, op: &'static str, path: &Path) -> Result<(), StoreError> {
         if self.full.load(Ordering::Relaxed) && path.iter().any(|part| part == "staging") {
             self.rejected.store(true, Ordering::Relaxed);
             // ENOSPC
-            return Err(StoreError::io("pwritev", path, std::io::Error::from_raw_os_error(28)));
+            return Err(StoreError::io(op, path, std::io::Error::from_raw_os_error(28)));
         }
         Ok(())
     }
 }
 
+impl Hook for FullDisk {
+    fn before_write(&self, path: &Path) -> Result<(), StoreError> {
+        if self.allocates_late { Ok(()) } else { self.allocate("pwritev", path) }
+    }
+
+    fn after_sync(&self, path: &Path) -> Result<(), StoreError> {
+        if self.allocates_late { self.allocate("fdatasync", path) } else { Ok(()) }
+    }
+}
+
 #[apply(simulated!)]
 async fn snapshot_on_a_full_disk_is_cleaned_up_and_retried() {
+    assert_cleaned_up_and_retried(FullDisk::default()).await;
+}
+
+#[apply(simulated!)]
+async fn snapshot_whose_sync_finds_the_disk_full_is_cleaned_up_and_retried() {
+    assert_cleaned_up_and_retried(FullDisk { allocates_late: true, ..FullDisk::default() }).await;
+}
+
+async fn assert_cleaned_up_and_retried(disk: FullDisk) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster =
         Cluster::started(3, dir.path().to_path_buf(), short_timeouts()).await.expect("three members");
     let (follower, last) = make_lagging_follower(&mut cluster).await;
     let (leader, term) = cluster.leader().await;
-    let disk = Arc::new(FullDisk::default());
+    let disk = Arc::new(disk);
     disk.full.store(true, Ordering::Relaxed);
     cluster.set_file_system(follower, HookedFs::layer(disk.clone()));
     cluster.start(follower).await.expect("starts on its old directory");
