@@ -1,3 +1,5 @@
+import org.apache.rocketmq.client.exception.MQClientException;
+import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.remoting.protocol.RemotingCommand;
 import org.apache.rocketmq.remoting.protocol.SerializeType;
 
@@ -14,9 +16,28 @@ final class TransportCases {
         return exercise(c);
     }
 
+    /**
+     * A JVM's first handshake can outlast the 3 s for which a send waits for its route. The send would then use the route of TBW102,
+     * which has more queues than the topic.
+     */
+    private static void awaitFirstHandshake(Case c) throws Exception {
+        String topic = c.topic();
+        DefaultMQProducer producer = c.producer();
+        Throwable[] problem = {null};
+        Check.await(() -> "a route over TLS: " + problem[0], Check.WAIT_SECONDS, () -> {
+            try {
+                return !producer.fetchPublishMessageQueues(topic).isEmpty();
+            } catch (MQClientException e) {
+                problem[0] = e.getCause();
+                return false;
+            }
+        });
+    }
+
     /** By default the client does not verify the server's certificate. */
     static String tls(Case c) throws Exception {
         c.transport = client -> client.setUseTLS(true);
+        awaitFirstHandshake(c);
         return exercise(c);
     }
 
