@@ -162,12 +162,14 @@ start_cluster
 if [[ " ${peers[*]} " == *" dev "* ]]; then start_dev; fi
 for peer in "${peers[@]}"; do
   while [ "$(jobs -pr | wc -l)" -ge "$jobs_max" ]; do wait -n; done
-  run_peer "$peer" &
+  # Concurrent cases saturate the CPUs.
+  MQ_SPEED_BOUNDS=0 run_peer "$peer" &
 done
 wait
-# This case makes a whole broker group read-only, so it runs alone.
+# These cases run alone: one makes a whole broker group read-only, and the other has a speed bound.
 for peer in "${peers[@]}"; do
   if [[ $mode == full && $peer == tools-* ]]; then (run_peer "$peer" write_permission); fi
+  if [[ $mode == full && ${MQ_SPEED_BOUNDS:-} == 1 && $peer == java-* && $peer != java-4.9.4 ]]; then (run_peer "$peer" rebalance_at_start); fi
 done
 
 status=0
