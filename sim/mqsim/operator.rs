@@ -44,7 +44,11 @@ pub async fn reconcile_members(group: &RaftGroup) {
 
 async fn change_members(group: &RaftGroup) -> Result<(), MemberError> {
     let (members, mut nodes) = (group.members(), node::all());
-    nodes.sort_by_key(|node| node.record.lock().retired);
+    // A wiped voter never catches up, so it can block the removal of a running one.
+    nodes.sort_by_key(|node| {
+        let record = node.record.lock();
+        (record.retired, !record.wiped)
+    });
     for node in nodes {
         let (id, retired) = {
             let record = node.record.lock();
