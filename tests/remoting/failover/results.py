@@ -49,9 +49,17 @@ def longest_gap(times: Iterable[float], fault_time: float) -> float:
 
 
 def timeouts_after_reset(log: str) -> int:
-    """Count the requests that Java 5 left waiting on a broken connection. It does so if another thread has replaced the connection first."""
+    """Count the requests that Java left waiting on a broken connection. It does so if another thread has replaced the connection first."""
     broken = set(re.findall(r"exceptionCaught channel\[.*?id=(\w+)\]", log))
-    return sum(channel in broken for channel in re.findall(r"wait response timeout exception, the channel\[.*?id=(\w+)\]", log))
+    count, already_closed = 0, False
+    for line in log.splitlines():
+        if "closeChannel: the channel[" in line:
+            already_closed = " before" in line
+        elif "wait response timeout exception" in line:
+            # Java 4 logs no channel ids. It closes the connection before it logs the timeout, and says if that was already done.
+            channel = re.search(r"id=(\w+)\]", line)
+            count += channel[1] in broken if channel else already_closed
+    return count
 
 
 def of_producer(producer: Workload, stored: list[tuple[str, str]], fault_time: float) -> Row:
@@ -110,13 +118,14 @@ def of_restarted(consumer: Workload, markers: set[str], backlog: int) -> Row:
 
 def missed_targets(row: Row, layout: str, fault: str, check_gap: bool) -> Iterable[str]:
     yield from row.violations
-    # Here the sends that were in flight are retried on a new connection to the same broker group.
-    reconnects = layout in ("stable-address", "haproxy") or fault == "gateway-restart"
-    in_flight = len(set(row.stored_twice)) if row.workload == "async send" else 1
-    allowed = in_flight if reconnects else 0
+    retries = 0
+    if layout in ("stable-address", "haproxy") or fault == "gateway-restart":
+        # The sends that were in flight are retried on a new connection to the same broker group.
+        retries = 1
     if fault == "no-majority" and row.workload == "sync send" and not row.client.startswith("go"):
         # After one timeout Java closes the connection, and retries every send that was waiting on it over a new one.
-        allowed = sum(min(copies, JAVA_RETRIES) for (_, key), copies in Counter(row.stored_twice).items() if key not in row.undisturbed)
+        retries = JAVA_RETRIES
+    allowed = sum(min(copies, retries) for (_, key), copies in Counter(row.stored_twice).items() if key not in row.undisturbed)
     if len(row.stored_twice) > allowed:
         yield f"{len(row.stored_twice)} stored twice in one broker group, such as {row.stored_twice[0]}"
     if row.lost:
@@ -124,9 +133,7 @@ def missed_targets(row: Row, layout: str, fault: str, check_gap: bool) -> Iterab
     if row.workload == RESTARTED and row.duplicates:
         yield f"{row.duplicates} of {row.messages} committed messages were redelivered"
     transparent = fault == "kill" and layout in TRANSPARENT_LAYOUTS and row.workload == "sync send" and not row.client.startswith("go")
-    # The Java client occasionally misses a reset. The log of Java 4 cannot show that, so the quick run allows one timeout without proof.
-    missed_reset = row.failed == 1 and "timeout" in row.first_error and (row.last_failure_s or 0) < IN_FLIGHT_TIMEOUT_S
-    if row.failed and ((transparent and row.failed > row.missed_resets and (check_gap or not missed_reset)) or fault == "stop"):
+    if row.failed and ((transparent and row.failed > row.missed_resets) or fault == "stop"):
         yield f"{row.failed} sends failed, the first with: {row.first_error[:400]}"
     if transparent and check_gap and row.gap_s is not None and row.gap_s > GAP_MAX_S:
         yield f"a gap of {row.gap_s:.2f} s; the limit is {GAP_MAX_S} s"

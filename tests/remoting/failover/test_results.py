@@ -53,9 +53,10 @@ class Producers(unittest.TestCase):
         self.assertEqual((across.duplicates, missed(across)), (1, ""))
         self.assertIn("stored twice", missed(results.of_producer(producer(10, 10.5), [*self.STORED, ("a", "1")], FAULT_TIME)))
 
-    def test_a_reconnection_may_duplicate_only_the_send_in_flight(self) -> None:
-        for copies, expected in [([("a", "1")], False), ([("a", "0"), ("a", "1")], True)]:
-            row = results.of_producer(producer(10, 10.5), [*self.STORED, *copies], FAULT_TIME)
+    def test_a_reconnection_may_duplicate_each_send_in_flight_once(self) -> None:
+        stored = [("a", key) for key in "0123"]
+        for copies, expected in [("1", False), ("12", False), ("11", True), ("0", True), ("3", True)]:
+            row = results.of_producer(producer(9.9, 16, 16.1, 21.5), stored + [("a", key) for key in copies], FAULT_TIME)
             self.assertEqual("stored twice" in missed(row, layout="stable-address"), expected)
 
     def test_java_may_store_only_the_sends_of_an_outage_again(self) -> None:
@@ -80,12 +81,15 @@ class Producers(unittest.TestCase):
             row = results.of_producer(failing, [*self.STORED], FAULT_TIME)
             self.assertEqual("2 sends failed" in missed(row, "stable-address"), expected)
 
-    def test_quick_run_allows_only_one_timeout_in_flight(self) -> None:
-        for failures, expected in [([(13, "timeout")], 0), ([(13, "rejected")], 1), ([(20, "timeout")], 1), ([(13, "timeout")] * 2, 1)]:
-            failing = producer(10, 10.5)
-            failing.failures = [Failure(*failure) for failure in failures]
+    def test_a_timeout_of_java_4_is_excused_only_on_a_connection_that_was_already_closed(self) -> None:
+        replaced, removed = "has been closed before, and has been created again, nothing to do.", "has been removed from the channel table before"
+        timeout = "closeChannel: the channel[127.0.0.1:1] {}\ninvokeSync: wait response timeout exception, the channel[127.0.0.1:1]\n"
+        for states, expected in [([replaced, removed], False), (["was removed from channel table", replaced], True)]:
+            failing = producer(10, 10.5, client="java-4.9.8")
+            failing.failures = [Failure(13, "timeout")] * 2
+            failing.client.log.return_value = "".join(map(timeout.format, states))
             row = results.of_producer(failing, [*self.STORED], FAULT_TIME)
-            self.assertEqual(len(list(results.missed_targets(row, "three-groups", "kill", check_gap=False))), expected)
+            self.assertEqual("2 sends failed" in missed(row, "stable-address"), expected)
 
 
 class Consumers(unittest.TestCase):
