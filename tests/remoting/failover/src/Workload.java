@@ -87,6 +87,8 @@ abstract class Workload {
         ScheduledExecutorService clock = Executors.newSingleThreadScheduledExecutor();
         ExecutorService senders = Executors.newCachedThreadPool();
         AtomicInteger keys = new AtomicInteger();
+        // Until the route is known, each concurrent send queries it under one lock. On a cold JVM they time out seconds later.
+        send(id, sender, keys.getAndIncrement());
         clock.scheduleAtFixedRate(() -> senders.execute(() -> send(id, sender, keys.getAndIncrement())), 0, 1_000_000 / rate, TimeUnit.MICROSECONDS);
         return () -> {
             for (ExecutorService executor : new ExecutorService[] {clock, senders}) {
