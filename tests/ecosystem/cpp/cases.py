@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 
 from rocketmq.client import (
@@ -20,6 +21,7 @@ from rocketmq.client import (
     TransactionMQProducer,
     TransactionStatus,
 )
+from rocketmq.exceptions import ProducerSendSyncFailed
 from rocketmq.ffi import MessageModel
 
 NAMESRV = os.environ["NAMESRV_ADDR"]
@@ -104,7 +106,9 @@ def connect(topic: str, *inboxes: Inbox) -> Producer:
         for queue in range(6):
             sent = message(topic, "probe")
             sent.set_keys(f"{rounds}-{queue}")
-            producer.send_sync(sent)
+            # While one thread opens a connection, the library fails the requests of all others.
+            with suppress(ProducerSendSyncFailed):
+                producer.send_sync(sent)
         time.sleep(1)
         return all(6 in Counter(key.split("-")[0] for key in {d.keys for d in inbox.deliveries}).values() for inbox in inboxes)
 
