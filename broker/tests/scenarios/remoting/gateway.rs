@@ -32,11 +32,6 @@ impl Cluster {
         cluster
     }
 
-    async fn ask(&self, request: Frame) -> Frame {
-        let client = Client::connect(&self.name_servers[0].api_address().to_string()).await;
-        client.expect("connects").call(request).await.expect("a response")
-    }
-
     /// Waits until the route lists exactly these brokers, the first as id 0.
     async fn await_route(&self, indexes: &[usize]) {
         let id = |index: usize| if index == indexes[0] { 0 } else { index + 1 };

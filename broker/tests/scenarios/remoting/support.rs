@@ -9,7 +9,15 @@ use mq_protocol::message::record::{self, Record};
 use mq_remoting::{Client, Frame, request, response};
 use mq_timing::{DEADLINE, speed_bounds};
 
-use crate::support::wait_for_leader;
+use crate::support::{Cluster, wait_for_leader};
+
+impl Cluster {
+    /// Returns the first name server's response to a request.
+    pub async fn ask(&self, request: Frame) -> Frame {
+        let client = Client::connect(&self.name_servers[0].api_address().to_string()).await;
+        client.expect("connects").call(request).await.expect("a response")
+    }
+}
 
 /// Connects to the remoting port of a node with one broker group.
 pub async fn connect(config: &Config) -> Client {
