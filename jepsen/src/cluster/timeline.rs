@@ -12,6 +12,8 @@ const FAULT_WAIT: Duration = Duration::from_secs(20);
 struct Faults {
     /// The starts and ends so far, so it is odd during a fault.
     changes: u64,
+    /// The value of `changes` during the latest silent fault.
+    last_silent: Option<u64>,
     are_expected: bool,
 }
 
@@ -33,9 +35,14 @@ impl Timeline {
         self.faults.borrow().are_expected
     }
 
-    /// Marks the time of a fault.
-    pub(crate) async fn during<T>(&self, fault: impl Future<Output = T>) -> T {
-        self.faults.send_modify(|faults| faults.changes += 1);
+    /// Marks the time of a fault. A silent one keeps a node from responding without closing its connections.
+    pub(crate) async fn during<T>(&self, is_silent: bool, fault: impl Future<Output = T>) -> T {
+        self.faults.send_modify(|faults| {
+            faults.changes += 1;
+            if is_silent {
+                faults.last_silent = Some(faults.changes);
+            }
+        });
         let result = fault.await;
         self.faults.send_modify(|faults| faults.changes += 1);
         result
@@ -47,6 +54,11 @@ impl Timeline {
 
     pub(crate) fn is_calm(&self) -> bool {
         self.changes().is_multiple_of(2)
+    }
+
+    /// Returns whether a silent fault has been active since [`Self::changes`] returned `changes`.
+    pub(crate) fn had_silent_fault_since(&self, changes: u64) -> bool {
+        self.faults.borrow().last_silent >= Some(changes)
     }
 
     /// Waits until `count` faults have ended, or no more are expected.
@@ -84,5 +96,25 @@ impl Timeline {
     /// Returns whether the manual allows the loss of a write that was acknowledged at `time`.
     pub(crate) fn may_have_lost(&self, time: Instant) -> bool {
         self.losses.lock().iter().any(|(begin, end)| *begin <= time && end.is_none_or(|end| time <= end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_silent_fault_that_had_not_ended_counts() {
+        let timeline = Timeline::default();
+        let before = timeline.changes();
+        timeline.during(false, async {}).await;
+        assert!(!timeline.had_silent_fault_since(before));
+
+        let during = timeline.during(true, async { timeline.changes() }).await;
+        let after = timeline.changes();
+        timeline.during(false, async {}).await;
+        assert!(timeline.had_silent_fault_since(before));
+        assert!(timeline.had_silent_fault_since(during));
+        assert!(!timeline.had_silent_fault_since(after));
     }
 }

@@ -142,7 +142,7 @@ impl Nemesis {
             let is_actions_turn = self.classes.is_empty() || since_action >= FAULTS_PER_ACTION;
             if !actions.is_empty() && if Instant::now() < until { is_actions_turn } else { owes_action } {
                 let action = self.act(actions[acted % actions.len()], acted / actions.len(), &mut random);
-                self.cluster.timeline.during(action).await;
+                self.cluster.timeline.during(false, action).await;
                 self.acted.fetch_add(1, Ordering::Relaxed);
                 since_action = 0;
                 continue;
@@ -160,7 +160,8 @@ impl Nemesis {
             };
             match next {
                 Some(planned) => {
-                    self.cluster.timeline.during(self.inject(planned, duration, &mut random)).await?
+                    let fault = self.inject(planned, duration, &mut random);
+                    self.cluster.timeline.during(planned.class.is_silent(), fault).await?
                 }
                 // No remaining fault of this round adds coverage, so start a new round.
                 None => plan.clear(),

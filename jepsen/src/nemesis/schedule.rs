@@ -67,6 +67,11 @@ impl Class {
         NAMES.iter().find(|(class, _)| *class == self).map_or("", |(_, name)| name)
     }
 
+    /// Returns whether this can keep a node from responding without closing its connections.
+    pub(crate) fn is_silent(self) -> bool {
+        matches!(self, Self::Pause | Self::Partition | Self::Stall | Self::Delay | Self::Combined)
+    }
+
     /// Returns whether this is a network, clock or disk fault, which requires a sandbox.
     pub fn needs_sandbox(self) -> bool {
         !matches!(self, Self::Kill | Self::Pause | Self::KillAll | Self::Member)

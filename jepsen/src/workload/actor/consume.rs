@@ -10,7 +10,6 @@ use serde_json::json;
 
 use super::transport::{Call, decode, malformed};
 use super::{Actor, Retry, Step, Stop, require, same};
-use crate::nemesis::schedule::Class;
 use crate::rpc::duration;
 use crate::rpc::wire::{Draft, Seen};
 
@@ -368,13 +367,9 @@ impl Actor {
     /// A member that has just reconnected is removed from its group if its node does not respond to the leader.
     /// Only a fault that keeps the connection open prevents another greeting.
     fn may_have_been_removed(&mut self) -> bool {
-        let is_silent = |class: &Class| {
-            matches!(class, Class::Pause | Class::Partition | Class::Stall | Class::Delay | Class::Combined)
-        };
         let timeline = &self.context.cluster.timeline;
-        let met_fault =
-            self.reconnected_at.is_some_and(|changes| changes != timeline.changes() || !timeline.is_calm());
-        met_fault && self.context.settings.faults.iter().any(is_silent) && self.link().greeting.is_some()
+        self.reconnected_at.is_some_and(|changes| timeline.had_silent_fault_since(changes))
+            && self.link().greeting.is_some()
     }
 
     async fn pull_over_remoting(&mut self, pull: Pull) -> Step<Pulled> {
