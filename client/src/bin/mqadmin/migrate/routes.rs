@@ -4,7 +4,7 @@ use futures::future::join_all;
 use mq_client::admin::cluster::Cluster;
 use mq_protocol::cluster::TopicInfo;
 use mq_protocol::plan::{INHERIT, Plan, READ, Step, WRITE};
-use mq_remoting::listings::{MASTER_ID, QueueData, Route};
+use mq_remoting::listings::{ClusterInfo, MASTER_ID, QueueData, Route};
 use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
 use mq_remoting::{Frame, request, response};
 
@@ -19,7 +19,7 @@ pub(super) struct Differences {
     pub remaining: Vec<Remainder>,
     /// Whether producers can be sent to a side that should be closed.
     pub misdirects_sends: bool,
-    /// Whether a name server has an outdated permission of a master.
+    /// Whether a name server has an outdated permission of a master, or lists it without the topic.
     pub is_outdated: bool,
 }
 
@@ -28,6 +28,19 @@ fn wanted<'a>(old: &'a RocketMq, topic: &'a str, state: &Move) -> Vec<(&'a Maste
     old.copies(topic)
         .map(|(master, copy)| (master, copy, state.rocketmq_permission(&master.name, copy.perm)))
         .collect()
+}
+
+fn lists_master(info: &ClusterInfo, broker: &str) -> bool {
+    info.brokers.get(broker).is_some_and(|data| data.addresses.contains_key(&MASTER_ID))
+}
+
+/// Fails while a restarted name server lacks a master. RocketMQ 4 would take the registration of one changed topic for
+/// the master's whole table, and ignore the complete ones that follow.
+fn check_registered(old: &RocketMq, master: &Master) -> CliResult {
+    match old.name_servers.iter().find(|(_, info)| !lists_master(info, &master.name)) {
+        Some((server, _)) => Err(server.unavailable(format!("{} has not registered yet", master.name))),
+        None => Ok(()),
+    }
 }
 
 /// Changes the permissions of several masters in one step of each name server.
@@ -53,6 +66,9 @@ pub(super) async fn enforce_on_rocketmq(old: &RocketMq, topic: &str, state: &Mov
         publish(old, topic, &Route { queues: queues.collect() }).await?;
     }
     let outdated = wanted.iter().filter(|(_, copy, permission)| copy.perm != *permission || renew);
+    if !old.has_atomic_routes {
+        outdated.clone().try_for_each(|(master, ..)| check_registered(old, master))?;
+    }
     let results =
         join_all(outdated.map(|(master, copy, permission)| master.permit(topic, copy, *permission))).await;
     results.into_iter().collect()
@@ -137,7 +153,7 @@ pub(super) async fn compare(
     found
         .remaining
         .extend(read_only_destination(view, topic, state).filter(|_| state.stage == Stage::Reading));
-    for (server, _) in &view.old.name_servers {
+    for (server, info) in &view.old.name_servers {
         let request = Frame::request(request::GET_ROUTEINFO_BY_TOPIC).with("topic", topic);
         let route: Route = server.find(request, response::TOPIC_NOT_EXIST).await?.unwrap_or_default();
         let listed =
@@ -149,7 +165,7 @@ pub(super) async fn compare(
             if !(may_be_closed && actual.is_some_and(|actual| actual & (READ | WRITE) == READ)) {
                 found.is_outdated |=
                     found.check(&master.name, &server.label, actual, permission & master.permission())
-                        && actual.is_some();
+                        && (actual.is_some() || lists_master(info, &master.name));
             }
         }
         // Some broker groups may be read-only, as during a drain.
@@ -182,11 +198,8 @@ impl Differences {
 pub(super) fn unregistered(view: &View) -> Vec<Remainder> {
     let mut found = Vec::new();
     for (server, info) in &view.old.name_servers {
-        let is_missing = |group: &&String| {
-            info.brokers.get(*group).is_none_or(|data| !data.addresses.contains_key(&MASTER_ID))
-        };
         let text = format!("not registered in {}; the brokers log the reason", server.label);
-        let missing = view.new.inventory.groups.keys().filter(is_missing);
+        let missing = view.new.inventory.groups.keys().filter(|group| !lists_master(info, group));
         found.extend(missing.map(|group| Remainder::new(Kind::Route, &text).on(group)));
     }
     found
