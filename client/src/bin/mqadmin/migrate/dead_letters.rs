@@ -174,6 +174,7 @@ impl Queue<'_> {
     async fn prepare(&self, cx: &Context<'_>, view: &View) -> CliResult {
         // Older brokers create these topics write-only.
         if let Some(config) = self.master.topics.get(self.topic).filter(|config| config.perm & READ == 0) {
+            view.old.check_registered(&[self.master]).await?;
             self.master.permit(self.topic, config, config.perm | READ).await?;
         }
         // Dead letters outlive a group that was deleted on RocketMQ.

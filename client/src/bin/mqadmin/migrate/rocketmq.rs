@@ -85,6 +85,10 @@ pub(super) struct Pools {
     pub brokers: Pool,
 }
 
+pub(super) fn lists_master(info: &ClusterInfo, broker: &str) -> bool {
+    info.brokers.get(broker).is_some_and(|data| data.addresses.contains_key(&MASTER_ID))
+}
+
 impl RocketMq {
     /// Reads every broker that the name servers list or `source` remembers, except RaftMQ's.
     pub(super) async fn read(pools: &Pools, source: &Source) -> CliResult<Self> {
@@ -133,6 +137,21 @@ impl RocketMq {
             }
         }
         Ok(found)
+    }
+
+    /// Fails while a restarted name server lacks one of `masters`, whose topics are about to change. RocketMQ 4 would take
+    /// the registration of one changed topic for the master's whole table, and ignore the complete ones that follow.
+    pub(super) async fn check_registered(&self, masters: &[&Master]) -> CliResult {
+        if self.has_atomic_routes || masters.is_empty() {
+            return Ok(());
+        }
+        for (server, _) in &self.name_servers {
+            let info = server.query(Frame::request(request::GET_BROKER_CLUSTER_INFO)).await?;
+            if let Some(master) = masters.iter().find(|master| !lists_master(&info, &master.name)) {
+                return Err(server.unavailable(format!("{} has not registered yet", master.name)));
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether name servers respond, and none of them lists a master.

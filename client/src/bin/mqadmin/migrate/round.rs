@@ -44,6 +44,7 @@ pub(super) async fn repeat(
 ) -> CliResult {
     let (start, progress) = (Instant::now(), Progress::start(label));
     let (mut printed, mut report) = (start, Report::new(&Store::started(&cx.admin).await?));
+    let mut overtime = Duration::ZERO;
     loop {
         let (mut verdict, began) = (Verdict::Waiting, Instant::now());
         match async { round(&mut cx.view().await?).await }.await {
@@ -56,11 +57,14 @@ pub(super) async fn repeat(
         if report.is_unknown() {
             cx.scans.clear();
         }
-        let is_closed = report.states().any(|state| state.stage == Stage::Closing) && !report.is_unknown();
-        let overtime = match is_closed || verdict == Verdict::Changing {
-            true => OVERTIME + Duration::from_millis(2 * report.source.route_refresh_ms),
-            false => Duration::ZERO,
-        };
+        let is_closed = report.states().any(|state| state.stage == Stage::Closing);
+        // A round that fails leaves a change of permissions as incomplete as it was.
+        if !report.is_unknown() {
+            overtime = match is_closed || verdict == Verdict::Changing {
+                true => OVERTIME + Duration::from_millis(2 * report.source.route_refresh_ms),
+                false => Duration::ZERO,
+            };
+        }
         if matches!(verdict, Verdict::Done | Verdict::Stuck)
             || cx.dry_run
             || start.elapsed() >= within + overtime

@@ -4,12 +4,12 @@ use futures::future::join_all;
 use mq_client::admin::cluster::Cluster;
 use mq_protocol::cluster::TopicInfo;
 use mq_protocol::plan::{INHERIT, Plan, READ, Step, WRITE};
-use mq_remoting::listings::{ClusterInfo, MASTER_ID, QueueData, Route};
+use mq_remoting::listings::{QueueData, Route};
 use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
 use mq_remoting::{Frame, request, response};
 
 use super::context::{View, name};
-use super::rocketmq::{Master, RocketMq, TopicConfig};
+use super::rocketmq::{Master, RocketMq, TopicConfig, lists_master};
 use crate::error::CliResult;
 use crate::output::permission_name;
 
@@ -28,19 +28,6 @@ fn wanted<'a>(old: &'a RocketMq, topic: &'a str, state: &Move) -> Vec<(&'a Maste
     old.copies(topic)
         .map(|(master, copy)| (master, copy, state.rocketmq_permission(&master.name, copy.perm)))
         .collect()
-}
-
-fn lists_master(info: &ClusterInfo, broker: &str) -> bool {
-    info.brokers.get(broker).is_some_and(|data| data.addresses.contains_key(&MASTER_ID))
-}
-
-/// Fails while a restarted name server lacks a master. RocketMQ 4 would take the registration of one changed topic for
-/// the master's whole table, and ignore the complete ones that follow.
-fn check_registered(old: &RocketMq, master: &Master) -> CliResult {
-    match old.name_servers.iter().find(|(_, info)| !lists_master(info, &master.name)) {
-        Some((server, _)) => Err(server.unavailable(format!("{} has not registered yet", master.name))),
-        None => Ok(()),
-    }
 }
 
 /// Changes the permissions of several masters in one step of each name server.
@@ -66,9 +53,7 @@ pub(super) async fn enforce_on_rocketmq(old: &RocketMq, topic: &str, state: &Mov
         publish(old, topic, &Route { queues: queues.collect() }).await?;
     }
     let outdated = wanted.iter().filter(|(_, copy, permission)| copy.perm != *permission || renew);
-    if !old.has_atomic_routes {
-        outdated.clone().try_for_each(|(master, ..)| check_registered(old, master))?;
-    }
+    old.check_registered(&Vec::from_iter(outdated.clone().map(|(master, ..)| *master))).await?;
     let results =
         join_all(outdated.map(|(master, copy, permission)| master.permit(topic, copy, *permission))).await;
     results.into_iter().collect()
