@@ -35,7 +35,7 @@ impl Timeline {
         self.faults.borrow().are_expected
     }
 
-    /// Marks the time of a fault. A silent one keeps a node from responding without closing its connections.
+    /// Marks the time of a fault. A silent one keeps a node from responding without closing its clients' connections.
     pub(crate) async fn during<T>(&self, is_silent: bool, fault: impl Future<Output = T>) -> T {
         self.faults.send_modify(|faults| {
             faults.changes += 1;

@@ -60,6 +60,11 @@ impl Action {
         matches!(self, Self::Retire | Self::Restore | Self::Recover)
     }
 
+    /// Returns whether it can keep a node from responding to the others without closing its clients' connections.
+    pub(super) fn is_silent(self) -> bool {
+        self == Self::Disconnect
+    }
+
     /// Returns how often a run must carry it out.
     pub(super) fn required(self) -> usize {
         if matches!(self, Self::Reboot | Self::Resize | Self::Upgrade) { 2 } else { 1 }

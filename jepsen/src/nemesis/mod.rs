@@ -141,8 +141,9 @@ impl Nemesis {
             self.observe_leaders().await;
             let is_actions_turn = self.classes.is_empty() || since_action >= FAULTS_PER_ACTION;
             if !actions.is_empty() && if Instant::now() < until { is_actions_turn } else { owes_action } {
-                let action = self.act(actions[acted % actions.len()], acted / actions.len(), &mut random);
-                self.cluster.timeline.during(false, action).await;
+                let action = actions[acted % actions.len()];
+                let steps = self.act(action, acted / actions.len(), &mut random);
+                self.cluster.timeline.during(action.is_silent(), steps).await;
                 self.acted.fetch_add(1, Ordering::Relaxed);
                 since_action = 0;
                 continue;

@@ -67,7 +67,7 @@ impl Class {
         NAMES.iter().find(|(class, _)| *class == self).map_or("", |(_, name)| name)
     }
 
-    /// Returns whether this can keep a node from responding without closing its connections.
+    /// Returns whether this can keep a node from responding without closing its clients' connections.
     pub(crate) fn is_silent(self) -> bool {
         matches!(self, Self::Pause | Self::Partition | Self::Stall | Self::Delay | Self::Combined)
     }
