@@ -3,8 +3,9 @@
 import signal
 import time
 
-from case import Run, case, expect, wait_until
+from case import Run, case, expect, expect_equal, wait_until
 from cases_finish import MASTER, TOPIC
+from mqadmin import UNAVAILABLE
 from raftmq import RaftMQ
 from rocketmq import RocketMQ
 
@@ -46,20 +47,26 @@ def name_server_restart(run: Run) -> str:
     return "a move drops no route, and restores that of its topic"
 
 
-@case("name-server-pause", fast=True)
+@case("name-server-pause")
 def name_server_pause(run: Run) -> str:
+    refresh_s = 8
     old = RocketMQ(run, masters=[MASTER])
     old.create_topic(TOPIC)
+    old.create_topic(OTHER)
     new = RaftMQ(run, old)
-    new.migrate("start")
-    move = ("move", "--topic", TOPIC, "--ordered", "--pause", "--until")
-    new.migrate(*move, "reading")
-    time.sleep(2 * run.route_refresh_s)
-    command = new.spawn_migrate(*move, "switched", "--within", "2s", "--timeout", "2s")
-    wait_until("the topic to close", lambda: "closing" in command.stdout, interval_s=0.1)
+    new.mqadmin("migrate", "start", "--from", old.address, "--route-refresh", f"{refresh_s}s")
+    move = ("move", "--ordered", "--pause", "--topic")
+    # The first topic can close at once, and the other during its pause.
+    new.migrate(*move, TOPIC, "--until", "reading")
+    time.sleep(2 * refresh_s - 3)
+    new.migrate(*move, OTHER, "--until", "reading")
+    time.sleep(3)
+    command = new.spawn_migrate(*move, f"{TOPIC},{OTHER}", "--until", "switched", "--within", "5s", "--timeout", "2s")
+    wait_until("the topic to close", lambda: "closing" in command.stdout)
     process = old.name_servers[0].child.process
     process.send_signal(signal.SIGSTOP)
-    time.sleep(4)
+    time.sleep(refresh_s)
     process.send_signal(signal.SIGCONT)
-    command.wait()
-    return "a request that fails after --within does not leave an ordered topic closed"
+    command.wait(UNAVAILABLE)
+    expect_equal("the stages", new.stages(), {TOPIC: "switched", OTHER: "reading"})
+    return "after --within, a closed topic opens despite failed requests, and no other closes"

@@ -63,7 +63,7 @@ async fn verify(
         view.store.source.retry_topics.as_ref().is_some_and(|state| state.stage == Stage::Drained);
     let (mut verdict, mut report) = match cx.dry_run {
         true => (Verdict::Done, round::assess(cx, view, &moved).await?),
-        false => round::advance(cx, view, moved, Stage::Drained).await?,
+        false => round::advance(cx, view, moved, Stage::Drained, None).await?,
     };
     let is_stuck = !unmoved.is_empty();
     for (topic, state) in unmoved {

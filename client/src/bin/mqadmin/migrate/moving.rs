@@ -1,6 +1,7 @@
 //! `migrate move` and `migrate back`.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use clap::{ArgGroup, Args, ValueEnum};
 use mq_remoting::migration::{Direction, Move, Stage};
@@ -89,6 +90,7 @@ impl Request<'_> {
             Goal::Switched => Stage::Switched,
             Goal::Drained => Stage::Drained,
         };
+        let deadline = Instant::now() + change.within;
         let mut begun: Option<BTreeMap<String, Move>> = None;
         let round = async |view: &mut View| {
             let mut topics = round::all_topics(view);
@@ -121,7 +123,7 @@ impl Request<'_> {
             if catalog::is_behind(view) {
                 catalog::adopt(cx, view).await?;
             }
-            round::advance(cx, view, topics, goal).await
+            round::advance(cx, view, topics, goal, Some(deadline)).await
         };
         round::repeat(cx, ("moving", change.within), round).await
     }

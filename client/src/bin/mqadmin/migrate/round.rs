@@ -176,12 +176,14 @@ pub(super) async fn assess(
     Ok(report)
 }
 
-/// Takes each of `topics` at most one stage towards `goal`. Every server must have responded.
+/// Takes each of `topics` at most one stage towards `goal`. Every server must have responded. No ordered topic closes
+/// after `deadline`, because the overtime might end before it opens.
 pub(super) async fn advance(
     cx: &Context<'_>,
     view: &mut View,
     mut topics: BTreeMap<String, Move>,
     goal: Stage,
+    deadline: Option<Instant>,
 ) -> CliResult<(Verdict, Report)> {
     let mut report = Report::unmeasured(&view.store, &topics);
     if enforce(cx, view, &mut topics).await? {
@@ -204,7 +206,8 @@ pub(super) async fn advance(
             view.store.confirm(&cx.admin, topic).await?;
             routes::enforce_on_rocketmq(&view.old, topic, state, true).await?;
         }
-        let must_queue = state.ordered && state.stage == Stage::Reading && closing >= CLOSING_MAX;
+        let may_close = closing < CLOSING_MAX && deadline.is_none_or(|deadline| Instant::now() < deadline);
+        let must_queue = state.ordered && state.stage == Stage::Reading && !may_close;
         let (next, waits) = stages::advance(state, &seen, times, if must_queue { state.stage } else { goal });
         closing += usize::from((state.stage, next.stage) == (Stage::Reading, Stage::Closing));
         is_done &= next.stage >= goal && seen.routes.remaining.is_empty();
