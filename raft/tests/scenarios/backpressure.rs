@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use macro_rules_attribute::apply;
 use mq_raft::testkit::{Cluster, Options};
 use mq_raft::{Limits, Lost, ProposeError, RaftGroup};
 use mq_store::{EncodedItem, Term};
-use mq_timing::{DEADLINE, speed_bounds};
 use parking_lot::Mutex;
 
 use crate::hooked_fs::{Hook, HookedFs};
-use crate::support::steady_unless_timed;
+use crate::support::simulated;
 
 /// Throughput of each disk.
 const DISK_BYTES_PER_SECOND: u64 = 4 << 20;
@@ -20,12 +20,9 @@ const BODY_LEN: usize = 32 << 10;
 const SENDERS: u64 = 256;
 /// Time for the admission window to adapt to the disks.
 const WARM_UP: Duration = Duration::from_secs(3);
+const RUN_TIME: Duration = Duration::from_secs(10);
 /// A broker's longest wait for a commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(1_900);
-
-fn run_time() -> Duration {
-    if speed_bounds() { Duration::from_secs(10) } else { WARM_UP }
-}
 
 #[derive(Debug, Default)]
 struct SlowDisk {
@@ -52,8 +49,7 @@ struct Outcomes {
 async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64, started_at: Instant) {
     let mut body = vec![7; BODY_LEN];
     for number in (sender..).step_by(usize::try_from(SENDERS).expect("fits in usize")) {
-        let limit = if outcomes.acknowledged.lock().is_empty() { DEADLINE } else { run_time() };
-        if started_at.elapsed() > limit {
+        if started_at.elapsed() > RUN_TIME {
             return;
         }
         body[..8].copy_from_slice(&number.to_le_bytes());
@@ -67,9 +63,11 @@ async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             Err(error) => {
-                // The short lease of a timed run can lapse until the window has adapted.
-                let lease_lapsed = speed_bounds() && matches!(error, ProposeError::NoQuorum);
-                assert!(lease_lapsed || matches!(error, ProposeError::Unknown(Lost::Deadline)), "{error:?}");
+                // The short lease can lapse until the window has adapted.
+                assert!(
+                    matches!(error, ProposeError::NoQuorum | ProposeError::Unknown(Lost::Deadline)),
+                    "{error:?}"
+                );
                 if !error.certainly_not_stored() {
                     outcomes.unknown.lock().insert(number);
                 }
@@ -84,12 +82,12 @@ async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64
 
 /// Every rejection is `Busy` and precedes the proposal, memory stays within the limits, the leader does not
 /// change, and every acknowledged item reaches every member.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn overload_is_rejected_as_busy_and_loses_nothing() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let slow = Arc::new(SlowDisk::default());
     let file_systems = (0..3).map(|_| HookedFs::layer(slow.clone())).collect();
-    let options = Options { file_systems, segment_size: 64 << 20, ..steady_unless_timed() };
+    let options = Options { file_systems, segment_size: 64 << 20, ..Options::default() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     slow.enabled.store(true, Ordering::Relaxed);
@@ -119,19 +117,16 @@ async fn overload_is_rejected_as_busy_and_loses_nothing() {
         "{offered} offered, {sent} acknowledged, {busy} busy, {} unknown, window {min_window}",
         unknown.len()
     );
-    assert!(sent > 0, "nothing was acknowledged");
     assert!(busy > 0, "no overload");
-    if speed_bounds() {
-        assert!(offered >= 5 * sent, "{offered} offered, {sent} acknowledged: no overload");
-        assert!(sent * BODY_LEN as u64 >= DISK_BYTES_PER_SECOND, "only {sent} acknowledged");
-        let late_errors = outcomes.late_errors.lock().clone();
-        assert!(
-            late_errors.is_empty(),
-            "{} neither acknowledged nor busy, such as {:?}",
-            late_errors.len(),
-            late_errors.first()
-        );
-    }
+    assert!(offered >= 5 * sent, "{offered} offered, {sent} acknowledged: no overload");
+    assert!(sent * BODY_LEN as u64 >= DISK_BYTES_PER_SECOND, "only {sent} acknowledged");
+    let late_errors = outcomes.late_errors.lock().clone();
+    assert!(
+        late_errors.is_empty(),
+        "{} neither acknowledged nor busy, such as {:?}",
+        late_errors.len(),
+        late_errors.first()
+    );
     assert!(min_window < 8 << 20, "the window adapted: {min_window}");
 
     let last = cluster.propose_anywhere(b"afterwards").await;

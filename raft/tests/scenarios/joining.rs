@@ -105,7 +105,7 @@ async fn removed_member_with_intact_data_rejoins_with_its_id() {
 }
 
 /// A wiped member stops. It can return only with a new id, added by members that kept their data.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn wiped_member_does_not_vote_and_no_acknowledged_entry_is_lost() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (mut cluster, _) = filled_cluster(3, &dir).await;

@@ -24,7 +24,7 @@ fn others(n: u64, leader: u64) -> Vec<u64> {
     (1..=n).filter(|id| *id != leader).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn removed_member_counts_for_neither_commits_nor_elections() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::steady()).await;
@@ -57,7 +57,7 @@ async fn removed_member_counts_for_neither_commits_nor_elections() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn change_that_would_lose_quorum_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::steady()).await;
@@ -205,7 +205,7 @@ async fn proposals_continue_while_a_transfer_waits_for_its_target() {
 }
 
 /// In an idle group a dead member has the whole log, too.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn leadership_is_not_transferred_to_a_dead_member() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::steady()).await;
@@ -251,7 +251,7 @@ async fn a_planned_stop_interrupts_for_less_than_300_ms() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn isolated_member_rejoins_without_a_leader_change() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(3, &dir, Options::steady()).await;
@@ -326,7 +326,7 @@ async fn assert_one_leader_per_term(
 }
 
 /// Lost or delayed `LeaderGone` responses may cause extra elections.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn fast_elections_under_partitions_and_delays_keep_one_leader_per_term() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;
@@ -364,7 +364,7 @@ async fn fast_elections_under_partitions_and_delays_keep_one_leader_per_term() {
 
 /// Replayed `LeaderGone` confirmations make several members campaign at once. That causes extra elections,
 /// but loses no acknowledged entry.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn replayed_leader_gone_responses_keep_one_leader_per_term() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut cluster = started(5, &dir, Options::default()).await;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mq_raft::Timers;
-use mq_raft::testkit::{Cluster, Options};
-use mq_timing::{DEADLINE, speed_bounds};
+use mq_raft::testkit::Cluster;
+use mq_timing::DEADLINE;
 
 /// Turns an async function into a test in simulated time, whose result does not depend on the machine's speed.
 macro_rules! simulated {
@@ -33,11 +33,6 @@ pub async fn until(description: &str, condition: impl Fn() -> bool) {
         assert!(Instant::now() < deadline, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-}
-
-/// Returns short timers if speed bounds apply, and otherwise timers that tolerate a stall.
-pub fn steady_unless_timed() -> Options {
-    if speed_bounds() { Options::default() } else { Options::steady() }
 }
 
 /// Gives each member short timers from its next start, for a test that then waits for an election timeout.
