@@ -9,21 +9,22 @@ use futures::StreamExt as _;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::process::Command;
 
-use crate::replay_hint;
+use crate::{command_hint, print_line, replay_hint};
 
 /// Real time after which a run counts as an endless loop.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(clap::Args)]
+#[command(group(clap::ArgGroup::new("limit").required(true).multiple(true)))]
 pub struct Options {
     /// The first of consecutive seeds [default: random]
     #[arg(long, value_name = "SEED")]
     from: Option<u64>,
     /// The number of seeds.
-    #[arg(long, required_unless_present = "time_limit")]
+    #[arg(long, group = "limit")]
     count: Option<NonZeroU64>,
     /// Starts no further seed after this time, such as `10m`.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", group = "limit", value_parser = humantime::parse_duration)]
     time_limit: Option<Duration>,
     /// Runs each seed twice, with and without its log, and fails if the traces differ.
     #[arg(long)]
@@ -58,9 +59,12 @@ pub async fn search(options: &Options) -> ExitCode {
         && let Some(outcome) = outcomes.next().await
     {
         *(if outcome.is_ok() { &mut passed } else { &mut failed }) += 1;
-        println!("{}", outcome.unwrap_or_else(|report| report).trim_end());
+        print_line(outcome.unwrap_or_else(|report| report).trim_end());
     }
-    println!("seeds from {first}: {passed} passed, {failed} failed in {} s", started.elapsed().as_secs());
+    print_line(&format!(
+        "seeds from {first}: {passed} passed, {failed} failed in {} s",
+        started.elapsed().as_secs()
+    ));
     ExitCode::from(u8::from(failed > 0))
 }
 
@@ -73,7 +77,7 @@ async fn check(seed: u64, cpu: usize, twice: bool) -> Result<String, String> {
         if first != second {
             return Err(format!(
                 "seed {seed} is not deterministic:\n  {first}  {second}{}",
-                replay_hint(seed)
+                command_hint(&format!("search --from {seed} --count 1 --twice"))
             ));
         }
     }

@@ -30,7 +30,7 @@ pub async fn run(node: &Node, group: &RaftGroup) {
         loop {
             sleep(millis([1_000])).await;
             timeout(HANG, read_latest(node, group)).await.expect("a read ends at its deadline");
-            read_log(node, group).await;
+            timeout(HANG, read_log(node, group)).await.expect("a read of the log ends");
         }
     };
     tokio::join!(futures::future::join_all(writers), reader);
@@ -75,6 +75,7 @@ async fn read_latest(node: &Node, group: &RaftGroup) {
         assert!(applied >= before, "a read sees {applied:?} after a client saw {before:?}");
         let mut history = history::lock();
         history.observed = history.observed.max(applied);
+        history.reads.barrier = true;
     }
 }
 
@@ -89,10 +90,12 @@ async fn read_log(node: &Node, group: &RaftGroup) -> Option<()> {
         assert!(node.record.lock().log_corrupted, "an intact disk: {error}");
     }
     for placed in read.ok()? {
-        let (frame, _) = &history::lock().frames[placed.entry.index.0 as usize];
+        let mut history = history::lock();
+        let (frame, _) = &history.frames[placed.entry.index.0 as usize];
         let same =
             (frame.id, frame.offset, &frame.body) == (placed.entry.id(), placed.offset, &placed.entry.body);
         assert!(same, "entry {} has changed in the log", frame.id);
+        history.reads.log = true;
     }
     Some(())
 }

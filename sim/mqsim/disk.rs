@@ -61,6 +61,14 @@ pub enum Region {
     Checkpoints,
 }
 
+#[derive(Clone)]
+pub struct Flip {
+    path: PathBuf,
+    byte: u64,
+    /// After the flip; `None` if the read failed.
+    value: Option<u8>,
+}
+
 /// Flips a bit of the written data, if there is any.
 pub fn corrupt(node: &Node, region: Region) -> Option<()> {
     let fs = node.record.lock().fs.clone();
@@ -74,9 +82,35 @@ pub fn corrupt(node: &Node, region: Region) -> Option<()> {
     };
     tracing::info!(node = node.number, path = %path.display(), byte, "flipping a bit");
     fs.flip_bit(&path, byte, below(8) as u8);
-    node.record.lock().corrupted = true;
-    node.record.lock().log_corrupted |= region != Region::Checkpoints;
+    let flip = Flip { value: byte_at(&fs, &path, byte), path, byte };
+    let mut record = node.record.lock();
+    record.flips.push(flip);
+    record.corrupted = true;
+    record.log_corrupted |= region != Region::Checkpoints;
     Some(())
+}
+
+/// Counts the disk as intact again if the node has overwritten every flipped bit. A file that is gone proves nothing,
+/// because it may have a new name or return after a power cut.
+pub fn forget_repaired(node: &Node) {
+    let (fs, flips) = {
+        let record = node.record.lock();
+        (record.fs.clone(), record.flips.clone())
+    };
+    let is_repaired = |flip: &Flip| {
+        byte_at(&fs, &flip.path, flip.byte).zip(flip.value).is_some_and(|(now, flipped)| now != flipped)
+    };
+    if !flips.is_empty() && flips.iter().all(is_repaired) {
+        tracing::info!(node = node.number, "the disk is intact again");
+        let mut record = node.record.lock();
+        (record.flips, record.corrupted, record.log_corrupted) = Default::default();
+    }
+}
+
+fn byte_at(fs: &CrashingFs, path: &Path, byte: u64) -> Option<u8> {
+    let mut value = [0];
+    let count = fs.open(path, OpenMode::Read).ok()?.read_at(&mut value, byte).ok()?;
+    (count == 1).then_some(value[0])
 }
 
 fn files(fs: &CrashingFs, path: PathBuf) -> Vec<PathBuf> {

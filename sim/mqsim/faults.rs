@@ -103,7 +103,11 @@ impl Nemesis {
         }?;
         node.handle()?;
         tracing::info!(?fault, node = node.number, "injecting a fault");
-        apply(fault, &node, cluster)
+        let applied = apply(fault, &node, cluster);
+        if applied.is_none() {
+            tracing::info!(?fault, "the fault does not apply now");
+        }
+        applied
     }
 }
 

@@ -23,6 +23,14 @@ pub struct History {
     pub acknowledged: Option<LogIndex>,
     /// The last entry that a client has written or read.
     pub observed: Option<LogIndex>,
+    pub reads: Reads,
+}
+
+/// The kinds of read that have succeeded since the current recovery began.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reads {
+    pub barrier: bool,
+    pub log: bool,
 }
 
 pub fn lock() -> MutexGuard<'static, History> {

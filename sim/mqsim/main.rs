@@ -15,6 +15,7 @@ mod settings;
 mod state;
 mod trace;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -49,13 +50,11 @@ fn main() -> ExitCode {
         Command::Search(options) => campaign::search(&options),
         Command::Run { seed, trace } => {
             trace::install(trace.unwrap_or_default());
-            println!(
-                "seed {seed} passed: {}",
-                mq_sim::run(seed, || {
-                    fail_on_panic(seed);
-                    run::run()
-                })
-            );
+            let summary = mq_sim::run(seed, || {
+                fail_on_panic(seed);
+                run::run()
+            });
+            print_line(&format!("seed {seed} passed: {summary}"));
             ExitCode::SUCCESS
         }
     }
@@ -66,14 +65,29 @@ fn fail_on_panic(seed: u64) {
     std::panic::set_hook(Box::new(move |panic| {
         let (reason, place) =
             (panic.payload_as_str().unwrap_or("panic"), panic.location().map(ToString::to_string));
-        println!("seed {seed} failed: {} {reason} ({})", trace::prefix(), place.unwrap_or_default());
-        println!("{}", replay_hint(seed));
+        print_line(&format!(
+            "seed {seed} failed: {} {reason} ({})",
+            trace::prefix(),
+            place.unwrap_or_default()
+        ));
+        print_line(&replay_hint(seed));
         mq_sim::exit(1)
     }));
 }
 
+/// Ends the program if the reader has seen enough, as `head` does.
+fn print_line(line: &str) {
+    if writeln!(std::io::stdout(), "{line}").is_err() {
+        mq_sim::exit(1);
+    }
+}
+
 fn replay_hint(seed: u64) -> String {
+    command_hint(&format!("run --seed {seed} --trace"))
+}
+
+fn command_hint(arguments: &str) -> String {
     let bug = std::env::var(seeded::VARIABLE).map(|bug| format!("{}={bug} ", seeded::VARIABLE));
     let program = std::env::args().next().unwrap_or_default().replace('\'', r"'\''");
-    format!("replay: {}'{program}' run --seed {seed} --trace", bug.unwrap_or_default())
+    format!("replay: {}'{program}' {arguments}", bug.unwrap_or_default())
 }

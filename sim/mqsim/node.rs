@@ -16,7 +16,7 @@ use mq_store::{EntryId, GroupFiles, LogIndex, Term, VoteRecord};
 use parking_lot::Mutex;
 
 use crate::settings::{FRAME_LIMIT, Settings};
-use crate::{clients, observer, operator, state};
+use crate::{clients, disk, observer, operator, state};
 
 pub const GROUP: &str = "g";
 pub const DIR: &str = "/simulated/g";
@@ -45,6 +45,7 @@ pub struct Record {
     /// The operator removes it once its replacement votes.
     pub retired: bool,
     pub wiped: bool,
+    pub flips: Vec<disk::Flip>,
     pub corrupted: bool,
     pub log_corrupted: bool,
     /// The error with which it has exited since Raft last ran.

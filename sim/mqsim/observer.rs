@@ -43,11 +43,13 @@ struct Observer {
     node: Arc<Node>,
     /// The voters before and after the last change.
     voters: [BTreeSet<u64>; 2],
+    /// The last entry of the log when that change was seen. Only the new voters can commit a later one.
+    changed_at: Option<LogIndex>,
 }
 
 /// The caller sets `group` once it has started.
 pub fn spawn(node: Arc<Node>, transport: Arc<Transport>, group: Arc<OnceLock<RaftGroup>>) {
-    let mut observer = Observer { node, voters: Default::default() };
+    let mut observer = Observer { node, voters: Default::default(), changed_at: None };
     std::thread::spawn(move || {
         loop {
             let watermark = transport.log(node::GROUP).map(|log| log.watermark());
@@ -167,7 +169,7 @@ impl Observer {
         } else if voters != self.voters[1] {
             let before = std::mem::take(&mut self.voters[1]);
             assert!((&before ^ &voters).len() == 1, "the voters change from {before:?} to {voters:?}");
-            self.voters = [before, voters];
+            (self.voters, self.changed_at) = ([before, voters], status.last);
         }
         let committed = status.committed.and_then(|index| log.entry_id(index)).filter(|id| id.term == term);
         if let Some(id) = committed.filter(|id| history::lock().commits.insert(term, *id) != Some(*id)) {
@@ -196,9 +198,9 @@ impl Observer {
             let mut record = node.record.lock();
             record.synced.includes(id).then_some(record.id)
         }));
-        let has_quorum = self.voters.iter().any(|voters| (voters & &holders).len() > voters.len() / 2);
+        let [old, new] = self.voters.each_ref().map(|voters| (voters & &holders).len() > voters.len() / 2);
         assert!(
-            has_quorum,
+            new || old && Some(id.index) <= self.changed_at,
             "entry {id} is committed, but only {holders:?} of {:?} have synced it",
             self.voters[1]
         );

@@ -9,11 +9,11 @@ use mq_store::EntryId;
 
 use crate::cluster::Cluster;
 use crate::faults::Nemesis;
-use crate::history;
 use crate::node::{self, End, Node};
 use crate::operator::Request;
 use crate::random::{millis, pick, up_to};
 use crate::settings::Settings;
+use crate::{disk, history};
 
 const FAULT_TIME: Duration = Duration::from_secs(20);
 /// Longer than any fault lasts.
@@ -35,6 +35,7 @@ pub fn run() -> String {
     }
     tracing::info!("no more faults");
     let mut overrides = recover(&mut cluster);
+    cluster.members().iter().for_each(|node| disk::forget_repaired(node));
     for node in cluster.nodes() {
         cluster.crash(&node, End::PowerCut, millis([100]));
     }
@@ -51,22 +52,27 @@ pub fn run() -> String {
     )
 }
 
-/// Checks that a new write is acknowledged, and that every member applies it and is ready. Returns the overrides that
-/// this took.
+/// Checks that a new write is acknowledged, that both kinds of read succeed, and that every member applies the write and
+/// is ready. Returns the overrides that this took.
 fn recover(cluster: &mut Cluster) -> Vec<&'static str> {
     let (started, before) = (Instant::now(), history::lock().acknowledged);
+    history::lock().reads = Default::default();
     let (mut target, mut overrides, mut deadline) = (None, Vec::new(), OPERATOR_DELAY);
     loop {
         cluster.run_for(millis([100]));
         target = target.or(history::lock().acknowledged.filter(|index| Some(*index) > before));
         let mut statuses = cluster.members().into_iter().map(|node| node.status());
         let caught_up = statuses.all(|status| status.applied >= target && status.not_ready().is_none());
-        if target.is_some() && caught_up && cluster.is_reconciled() {
+        let reads = history::lock().reads;
+        if target.is_some() && reads.barrier && reads.log && caught_up && cluster.is_reconciled() {
             return overrides;
         }
         if started.elapsed() > deadline {
             let nodes = String::from_iter(cluster.nodes().iter().map(|node| describe(node)));
-            assert!(deadline < RECOVERY_TIME, "no progress for {RECOVERY_TIME:?} without faults:{nodes}");
+            assert!(
+                deadline < RECOVERY_TIME,
+                "no progress for {RECOVERY_TIME:?} without faults ({reads:?}):{nodes}"
+            );
             tracing::info!("the group has not recovered:{nodes}");
             if has_lost_founding_entry(cluster) {
                 cluster.recreate();

@@ -1,7 +1,6 @@
 //! Prints the log of all nodes without influencing the run.
 
 use std::fmt::{Debug, Write as _};
-use std::io::Write as _;
 
 use mq_sim::Process;
 use tracing::field::Field;
@@ -36,10 +35,7 @@ impl Subscriber for Printer {
             }
             .ok();
         });
-        // The reader has seen enough, as `head` does.
-        if writeln!(std::io::stdout(), "{line}").is_err() {
-            mq_sim::exit(1);
-        }
+        crate::print_line(&line);
     }
 
     fn new_span(&self, attributes: &span::Attributes<'_>) -> span::Id {
