@@ -102,12 +102,17 @@ impl Session {
         Ok(CheckStream { commands, _open: open })
     }
 
-    /// Returns a check that has arrived over remoting. The first call registers the session as a producer.
-    pub(crate) async fn remoting_check(&self) -> Result<Option<TransactionCheck>, RequestError> {
-        match &self.remoting {
-            Some(producer) => producer.check().await,
-            None => Ok(None),
-        }
+    /// Returns the next remoting check of a broker group, or `None` if none arrives shortly. The first call registers the
+    /// session as a producer.
+    pub(crate) async fn remoting_check(
+        &self,
+        group: usize,
+    ) -> Result<Option<TransactionCheck>, RequestError> {
+        let Some(producer) = &self.remoting else {
+            tokio::time::sleep(POLL_TIMEOUT).await;
+            return Ok(None);
+        };
+        producer.check(group, POLL_TIMEOUT).await
     }
 }
 

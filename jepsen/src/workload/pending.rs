@@ -262,16 +262,17 @@ impl Worker {
         }
     }
 
-    /// Like [`Self::receive_checks`] over remoting. One task for both protocols would fall behind on one of them.
-    async fn receive_remoting_checks(mut self, member: usize) {
+    /// Like [`Self::receive_checks`] over remoting, for one broker group. A task that polls several connections falls
+    /// behind on a busy machine.
+    async fn receive_remoting_checks(mut self, member: usize, group: usize) {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            let received = async { self.session(member).await?.remoting_check().await }.await;
-            if received.is_err() {
-                self.client.renew();
-            }
-            match received {
+            match async { self.session(member).await?.remoting_check(group).await }.await {
                 Ok(Some(check)) => self.shared.on_check(check),
-                _ => tokio::time::sleep(POLL_INTERVAL).await,
+                Ok(None) => {}
+                Err(_) => {
+                    self.client.renew();
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
             }
         }
     }
@@ -327,15 +328,17 @@ impl Load {
             tasks.spawn(Worker::new(&shared, phase, index, (first, senders)).run());
         }
         if plan.kind == PendingKind::Transaction {
-            let members = plan.log.members.len();
-            let numbers = (first + CHECK_HANDLERS, (members * (2 + RESOLVERS_PER_MEMBER)) as u64);
+            let (members, groups) = (plan.log.members.len(), plan.log.target.broker_groups.len());
+            let numbers = (first + CHECK_HANDLERS, (members * (1 + groups + RESOLVERS_PER_MEMBER)) as u64);
             let mut workers =
                 (0..).map(|index| Worker::new(&shared, &format!("{phase}-asked"), index, numbers));
             for (member, worker) in (0..members).zip(&mut workers) {
                 tasks.spawn(worker.receive_checks(member));
             }
-            for (member, worker) in (0..members).zip(&mut workers) {
-                tasks.spawn(worker.receive_remoting_checks(member));
+            for member in 0..members {
+                for (group, worker) in (0..groups).zip(&mut workers) {
+                    tasks.spawn(worker.receive_remoting_checks(member, group));
+                }
             }
             for worker in workers.take(members * RESOLVERS_PER_MEMBER) {
                 tasks.spawn(worker.resolve_checks());

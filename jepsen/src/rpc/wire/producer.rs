@@ -83,7 +83,7 @@ impl Producer {
             Timing::Now => return Ok(Receipt { offset, handle: String::new() }),
             Timing::Half(_) => {
                 // The broker sends checks on this connection too, and nobody would read later ones.
-                while let Ok(Some(check)) = next_check(group, &mut link).await {
+                while let Ok(Some(check)) = next_check(group, &mut link, Duration::ZERO).await {
                     self.wire.checks.lock().push((began, check));
                 }
                 link.close();
@@ -116,25 +116,28 @@ impl Producer {
             .encode())
     }
 
-    /// Returns a transaction check that has arrived from any broker group.
-    pub(crate) async fn check(&self) -> Result<Option<TransactionCheck>, RequestError> {
+    /// Returns a transaction check that a sender has received, or one from `group` that arrives within `wait`.
+    pub(crate) async fn check(
+        &self,
+        group: usize,
+        wait: Duration,
+    ) -> Result<Option<TransactionCheck>, RequestError> {
         self.wire.checks.lock().retain(|(began, _)| began.elapsed() < CHECK_AGE_MAX);
         if let Some((_, check)) = self.wire.checks.lock().pop() {
             return Ok(Some(check));
         }
-        for (group, link) in self.links.iter().enumerate() {
-            let mut link = link.lock().await;
-            link.greeting.get_or_insert_with(|| heartbeat(&self.client_id, &self.target.topic));
-            if let Some(check) = next_check(group, &mut link).await? {
-                return Ok(Some(check));
-            }
-        }
-        Ok(None)
+        let mut link = self.links[group].lock().await;
+        link.greeting.get_or_insert_with(|| heartbeat(&self.client_id, &self.target.topic));
+        next_check(group, &mut link, wait).await
     }
 }
 
-async fn next_check(group: usize, link: &mut Link) -> Result<Option<TransactionCheck>, RequestError> {
-    let Some(check) = link.pushed(request::CHECK_TRANSACTION_STATE, Duration::ZERO).await? else {
+async fn next_check(
+    group: usize,
+    link: &mut Link,
+    wait: Duration,
+) -> Result<Option<TransactionCheck>, RequestError> {
+    let Some(check) = link.pushed(request::CHECK_TRANSACTION_STATE, wait).await? else {
         return Ok(None);
     };
     let half = Seen::from_remoting(&check.body, link.dialect).map_err(malformed)?.pop().unwrap_or_default();
