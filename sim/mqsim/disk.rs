@@ -85,7 +85,6 @@ pub fn corrupt(node: &Node, region: Region) -> Option<()> {
     let flip = Flip { value: byte_at(&fs, &path, byte), path, byte };
     let mut record = node.record.lock();
     record.flips.push(flip);
-    record.corrupted = true;
     record.log_corrupted |= region != Region::Checkpoints;
     Some(())
 }
@@ -103,7 +102,7 @@ pub fn forget_repaired(node: &Node) {
     if !flips.is_empty() && flips.iter().all(is_repaired) {
         tracing::info!(node = node.number, "the disk is intact again");
         let mut record = node.record.lock();
-        (record.flips, record.corrupted, record.log_corrupted) = Default::default();
+        (record.flips, record.log_corrupted) = Default::default();
     }
 }
 

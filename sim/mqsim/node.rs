@@ -46,7 +46,6 @@ pub struct Record {
     pub retired: bool,
     pub wiped: bool,
     pub flips: Vec<disk::Flip>,
-    pub corrupted: bool,
     pub log_corrupted: bool,
     /// The error with which it has exited since Raft last ran.
     pub exit: Option<(Exit, String)>,
@@ -58,6 +57,12 @@ pub struct Record {
     pub synced: observer::Synced,
     /// The last committed entry that it has synced.
     pub durable: Option<EntryId>,
+}
+
+impl Record {
+    pub fn is_corrupted(&self) -> bool {
+        !self.flips.is_empty()
+    }
 }
 
 /// The faults and the status of the current process.
@@ -192,7 +197,7 @@ impl Node {
         let explained = text.contains("injected failure")
             || (text.contains("was not flushed for") && process.stalled > FATAL_DELAY)
             || (text.contains("did not stop within") && process.stalled + process.paused > FATAL_DELAY)
-            || (exit == Exit::Damage && self.record.lock().corrupted && !text.contains(" differ"));
+            || (exit == Exit::Damage && self.record.lock().is_corrupted() && !text.contains(" differ"));
         drop(process);
         assert!(explained, "stopped without a matching fault: {error}");
         tracing::info!(%error, "exiting");

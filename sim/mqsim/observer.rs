@@ -86,7 +86,7 @@ impl Observer {
         let status = group.status();
         self.check_failed_sync();
         self.check_identity(status.node_id);
-        let is_intact = !self.node.record.lock().corrupted;
+        let is_intact = !self.node.record.lock().is_corrupted();
         assert!(
             !is_intact || !status.waiting_for.contains("corrupt"),
             "an intact disk: {}",
@@ -132,7 +132,7 @@ impl Observer {
         let purged = log.purged();
         let mut record = self.node.record.lock();
         // A witness discards its log after any corruption.
-        let may_lose = record.log_corrupted || (record.corrupted && self.node.role == Role::Witness);
+        let may_lose = record.log_corrupted || (record.is_corrupted() && self.node.role == Role::Witness);
         if let Some(id) = lost.filter(|_| !may_lose) {
             panic!("entry {id} was committed and synced here, and is lost");
         }

@@ -101,10 +101,10 @@ fn intervene(node: &Arc<Node>, cluster: &mut Cluster) -> Option<&'static str> {
     let reason = node.status().waiting_for;
     let awaits_lost_disk = node::all().iter().any(|other| {
         let record = other.record.lock();
-        (record.wiped || record.corrupted && other.status().state == GroupState::Waiting)
+        (record.wiped || record.is_corrupted() && other.status().state == GroupState::Waiting)
             && reason.starts_with(&format!("{} to return", node::name(other.number)))
     });
-    if awaits_lost_disk && !node.record.lock().corrupted {
+    if awaits_lost_disk && !node.record.lock().is_corrupted() {
         node.process.lock().request = Some(Request::AcceptDataLoss);
         return Some("acceptDataLoss");
     }
