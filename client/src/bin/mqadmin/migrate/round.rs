@@ -206,10 +206,18 @@ pub(super) async fn advance(
             view.store.confirm(&cx.admin, topic).await?;
             routes::enforce_on_rocketmq(&view.old, topic, state, true).await?;
         }
-        let may_close = closing < CLOSING_MAX && deadline.is_none_or(|deadline| Instant::now() < deadline);
-        let must_queue = state.ordered && state.stage == Stage::Reading && !may_close;
-        let (next, waits) = stages::advance(state, &seen, times, if must_queue { state.stage } else { goal });
-        closing += usize::from((state.stage, next.stage) == (Stage::Reading, Stage::Closing));
+        let (mut next, mut waits) = stages::advance(state, &seen, times, goal);
+        if (state.stage, next.stage) == (Stage::Reading, Stage::Closing) {
+            let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            if is_late || closing == CLOSING_MAX {
+                (next, waits) = stages::advance(state, &seen, times, state.stage);
+            } else {
+                closing += 1;
+            }
+            if is_late {
+                waits.push(Remainder::new(Kind::Route, "ready to close, which needs a longer --within"));
+            }
+        }
         is_done &= next.stage >= goal && seen.routes.remaining.is_empty();
         decided.push((topic, state, next, waits));
     }
