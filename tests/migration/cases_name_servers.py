@@ -70,5 +70,5 @@ def name_server_pause(run: Run) -> str:
     command.wait(UNAVAILABLE)
     expect_equal("the stages", new.stages(), {TOPIC: "switched", OTHER: "reading"})
     error = new.migrate(*move, OTHER, "--within", "1ms", status=UNAVAILABLE).stderr
-    expect("a longer --within" in error, f"the error does not name the cause: {error}")
+    expect("--within has passed" in error, f"the error does not name the cause: {error}")
     return "after --within, a closed topic opens despite failed requests, and no other closes"

@@ -215,7 +215,7 @@ pub(super) async fn advance(
                 closing += 1;
             }
             if is_late {
-                waits.push(Remainder::new(Kind::Route, "ready to close, which needs a longer --within"));
+                waits.push(Remainder::new(Kind::Route, "ready to close, but --within has passed"));
             }
         }
         is_done &= next.stage >= goal && seen.routes.remaining.is_empty();
