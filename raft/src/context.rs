@@ -5,7 +5,6 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 
 use futures::future::BoxFuture;
 use mq_store::fs::FileSystem;
@@ -43,14 +42,6 @@ pub(crate) struct Context {
     /// Held by each blocking operation on the staged snapshot, which may outlive a cancelled transfer.
     pub staging: Arc<tokio::sync::Mutex<()>>,
     pub transfers: Transfers,
-    /// The last round of term probes for ReadIndex. Concurrent reads share a round.
-    pub last_term_probe: tokio::sync::Mutex<Option<TermProbe>>,
-}
-
-#[derive(Clone, Copy)]
-pub(crate) struct TermProbe {
-    pub started: Instant,
-    pub confirmed_term: Option<u64>,
 }
 
 /// A change to the group's files that requires Raft, the state and the log to be stopped.

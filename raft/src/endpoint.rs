@@ -28,7 +28,6 @@ use crate::network::local::{Local, Uuid};
 use crate::network::peers::Peers;
 use crate::network::presence::Presence;
 use crate::recovery::fence;
-use crate::replication::reversions::Reversions;
 use crate::snapshot::offers::Offers;
 use crate::types::{LogId, Raft, Vote, VoteRequest, log_id};
 use crate::witness;
@@ -55,7 +54,6 @@ pub(crate) struct Endpoint {
     pub follower_bytes: u64,
     /// Bytes sent to each member and not acknowledged.
     pub in_flight: Mutex<BTreeMap<NodeId, Arc<AtomicU64>>>,
-    pub reversions: Reversions,
     pub offers: Offers,
     pub tasks: mq_node::health::TaskHealth,
     owner: OnceLock<Weak<dyn Owner>>,
@@ -102,7 +100,6 @@ impl Endpoint {
             append_window: config.limits.append_window,
             follower_bytes: config.limits.follower_bytes,
             in_flight: Mutex::default(),
-            reversions: Reversions::default(),
             offers,
             tasks: Default::default(),
             owner: OnceLock::new(),

@@ -1,18 +1,14 @@
 //! Linearizable reads (ReadIndex) on the leader and on followers.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use mq_protocol::cluster as wire;
 use mq_store::LogIndex;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
 
-use crate::context::{Context, TermProbe};
-use crate::endpoint::probe_vote;
+use crate::context::Context;
 use crate::error::ReadError;
 use crate::network::local::Uuid;
 use crate::types::{LogId, Raft};
@@ -68,52 +64,12 @@ async fn request_read_index(cx: &Context, raft: &Raft) -> Result<LogIndex, ReadE
 
 /// Returns the entry that a read must wait for, once a quorum has confirmed that this node leads.
 pub(crate) async fn read_index(cx: &Context, raft: &Raft) -> Result<LogId, ReadError> {
-    let linearized = async {
-        match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(confirmed) => Ok(*confirmed.read_log_id().log_id()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                Err(ReadError::NotLeader { leader: cx.leadership.borrow().leader.clone() })
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
-            Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
+    match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        Ok(confirmed) => Ok(*confirmed.read_log_id().log_id()),
+        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+            Err(ReadError::NotLeader { leader: cx.leadership.borrow().leader.clone() })
         }
-    };
-    let current = async { Ok(confirm_term(cx, raft).await) };
-    let (read, current) = tokio::try_join!(linearized, current)?;
-    if current.is_some_and(|term| term <= read.leader_id.term) { Ok(read) } else { Err(ReadError::NoQuorum) }
-}
-
-/// Returns this node's term if no later one had a leader when the read began, using only requests sent after
-/// that.
-///
-/// Before 0.10.2, openraft credits an append response to the newest pipelined request that ends at the same
-/// entry. A leader that was paused and deposed could therefore pass ReadIndex on responses from before the
-/// pause.
-async fn confirm_term(cx: &Context, raft: &Raft) -> Option<u64> {
-    let read_started = Instant::now();
-    let mut last = cx.last_term_probe.lock().await;
-    if last.is_none_or(|round| round.started <= read_started) {
-        *last = Some(TermProbe { started: Instant::now(), confirmed_term: probe_quorum(cx, raft).await });
+        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
+        Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
     }
-    last.and_then(|round| round.confirmed_term)
-}
-
-async fn probe_quorum(cx: &Context, raft: &Raft) -> Option<u64> {
-    let server = raft.server_metrics().borrow_watched().clone();
-    let (term, members) = (server.vote.leader_id.term, server.membership_config.membership());
-    let (me, timeout) = (cx.endpoint.local.me(), cx.config.timers.election_max);
-    let others = members.voter_ids().filter(|id| *id != me);
-    let mut probes: FuturesUnordered<_> = others
-        .map(|id| async move {
-            let response =
-                probe_vote(&cx.endpoint, id, &members.get_node(&id)?.raft_address, timeout).await?;
-            (response.vote?.term <= term).then_some(id)
-        })
-        .collect();
-    let mut confirmed = BTreeSet::from([me]);
-    let configs = members.get_joint_config();
-    while configs.iter().any(|voters| voters.intersection(&confirmed).count() <= voters.len() / 2) {
-        confirmed.extend(probes.next().await?);
-    }
-    Some(term)
 }

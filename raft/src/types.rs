@@ -68,6 +68,8 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, NodeId>;
     type Vote = openraft::Vote<Self::LeaderId>;
+    type Membership = Members;
+    type MembershipEdit = openraft::ChangeMembers<NodeId, Node>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = openraft_rt_tokio::TokioRuntime;
@@ -87,8 +89,7 @@ pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type Members = openraft::Membership<NodeId, Node>;
 pub(crate) type StoredMembers = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
-pub(crate) type AppendResult = openraft::raft::StreamAppendResult<TypeConfig>;
+pub(crate) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::StateMachine>;
@@ -141,8 +142,7 @@ impl fmt::Display for Payload {
 
 impl RaftPayload for Payload {
     type D = Proposal;
-    type NodeId = NodeId;
-    type Node = Node;
+    type Membership = Members;
 
     fn blank() -> Self {
         Self::Blank
@@ -208,11 +208,6 @@ impl RaftEntry for Entry {
 
     fn log_id_parts(&self) -> (&Self::CommittedLeaderId, u64) {
         (&self.log_id.leader_id, self.log_id.index)
-    }
-
-    fn set_log_id(&mut self, new: LogId) {
-        self.log_id = new;
-        self.location = Location::New;
     }
 
     fn get_membership(&self) -> Option<Members> {

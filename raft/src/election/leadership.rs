@@ -124,8 +124,6 @@ pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
     let mut server = raft.server_metrics();
     loop {
         let leads = server.borrow_and_update().state == ServerState::Leader;
-        // A leader's ticks would only wake the thread.
-        raft.runtime_config().tick(!leads);
         if leads && raft.trigger().heartbeat().await.is_err() {
             return;
         }

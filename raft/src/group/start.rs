@@ -342,18 +342,18 @@ fn raft_config(config: &GroupConfig, leader_restore: bool) -> Config {
         cluster_name: format!("{}/{}", config.cluster, config.group),
         // `leadership::send_heartbeats` is the timer. This interval is the response timeout: the longest that is valid.
         enable_heartbeat: false,
+        enable_tick: false,
         heartbeat_interval: ms(timers.election_min).saturating_sub(1),
         election_timeout_min: ms(timers.election_min),
         election_timeout_max: ms(timers.election_max),
         quorum_loss_probe_interval: Some(ms(timers.quorum_loss_probe)),
-        backoff: timers.backoff.to_owned(),
+        backoff: Some(timers.backoff.to_owned()),
         // A snapshot transfer detects stalls itself; its total duration is not limited.
         install_snapshot_timeout: 3_600_000,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A restored leader would resume its old term and reuse an entry id that followers already hold,
-        // losing acknowledged data (see tests/scenarios/leader_restore.rs).
+        // It would start an election even if this member may not campaign, as after the loss of its log tail.
         enable_leader_restore: Some(leader_restore),
         // A member that lost the end of its log gets those entries again; `vote_guard` keeps elections safe meanwhile.
         allow_log_reversion: Some(true),

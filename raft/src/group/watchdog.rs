@@ -12,8 +12,8 @@ use crate::election::transfer::transfer_leadership;
 use crate::server::transport::Transport;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Age of the oldest unflushed write at which a leader transfers leadership and a follower's heartbeat
-/// responses wait for the disk.
+/// Age of the oldest unflushed write at which a leader transfers leadership and a follower stops
+/// acknowledging heartbeats.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
 /// Age at which the node closes its Raft port, for all groups, so that the other members elect a leader.
 const DISCONNECT_AFTER: Duration = Duration::from_secs(5);

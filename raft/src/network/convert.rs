@@ -4,7 +4,7 @@
 use mq_protocol::cluster as wire;
 use mq_store::commit_log::{FrameKind, LogEntry};
 use mq_store::{EntryId, LogIndex, Term};
-use openraft::raft::{StreamAppendError, TransferLeaderError, TransferLeaderRequest};
+use openraft::raft::{AppendError, TransferLeaderError, TransferLeaderRequest};
 
 use crate::clock::LeaderTimes;
 use crate::error::Malformed;
@@ -165,8 +165,8 @@ pub(crate) fn append_result_to_wire(
     use wire::append_response::Result as Wire;
     let result = match result {
         Ok(last) => Wire::Matched(wire::Matched { last: opt_to_wire(last.as_ref()) }),
-        Err(StreamAppendError::Conflict(id)) => Wire::Conflict(log_id_to_wire(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => Wire::HigherVote(vote_to_wire(&vote)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => Wire::Conflict(log_id_to_wire(&log_id)),
+        Err(AppendError::HigherVote(vote)) => Wire::HigherVote(vote_to_wire(&vote)),
     };
     wire::AppendResponse { header: Some(header), result: Some(result), wall_time, unfit: false }
 }
@@ -176,26 +176,35 @@ pub(crate) fn append_result_from_wire(response: wire::AppendResponse) -> Result<
     let wire::AppendResponse { header: _, result, wall_time: _, unfit: _ } = response;
     Ok(match result.ok_or_else(|| Malformed("append response: no result".into()))? {
         Wire::Matched(wire::Matched { last }) => Ok(opt_from_wire(last.as_ref())),
-        Wire::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from_wire(&id))),
-        Wire::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote_from_wire(Some(vote))?)),
+        Wire::Conflict(id) => Err(AppendError::Conflict { log_id: log_id_from_wire(&id), hint: None }),
+        Wire::HigherVote(vote) => Err(AppendError::HigherVote(vote_from_wire(Some(vote))?)),
     })
 }
 
 pub(crate) fn vote_request_to_wire(request: &VoteRequest, header: wire::RaftHeader) -> wire::VoteRequest {
-    let VoteRequest { vote, last_log_id, leadership_transfer } = request;
+    let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
     wire::VoteRequest {
         header: Some(header),
         vote: Some(vote_to_wire(vote)),
         last: opt_to_wire(last_log_id.as_ref()),
-        leadership_transfer: *leadership_transfer,
+        leadership_transfer: leadership_transfer_from.is_some(),
         accepted_loss_term: None,
     }
 }
 
-pub(crate) fn vote_request_from_wire(request: wire::VoteRequest) -> Result<VoteRequest, Malformed> {
+/// Converts the request for a voter whose own vote is `local`.
+///
+/// The wire has only a flag for a leadership transfer. The target campaigns in the term after that of the leader that chose
+/// it, and a term has one leader, so the flag names the voter's leader exactly if their terms are consecutive.
+pub(crate) fn vote_request_from_wire(
+    request: wire::VoteRequest,
+    local: Vote,
+) -> Result<VoteRequest, Malformed> {
     let wire::VoteRequest { header: _, vote, last, leadership_transfer, accepted_loss_term: _ } = request;
     let vote = vote_from_wire(vote)?;
-    Ok(VoteRequest { vote, last_log_id: opt_from_wire(last.as_ref()), leadership_transfer })
+    let is_next_term = local.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
+    let leadership_transfer_from = (leadership_transfer && local.committed && is_next_term).then_some(local);
+    Ok(VoteRequest { vote, last_log_id: opt_from_wire(last.as_ref()), leadership_transfer_from })
 }
 
 pub(crate) fn vote_response_to_wire(
@@ -366,14 +375,23 @@ mod tests {
     }
 
     #[test]
-    fn votes_responses_and_transfers_round_trip() {
-        let request = VoteRequest {
-            vote: Vote::new(4, 2),
-            last_log_id: Some(LogId::new_term_index(3, 8)),
-            leadership_transfer: true,
+    fn transfer_vote_overrides_only_the_lease_of_the_previous_term() {
+        let leader = Vote::new_committed(3, 1);
+        let ordinary = VoteRequest::new(Vote::new(4, 2), Some(LogId::new_term_index(3, 8)));
+        let transfer = VoteRequest { leadership_transfer_from: Some(leader), ..ordinary.clone() };
+        let received = |request, local| {
+            let sent = vote_request_to_wire(request, wire::RaftHeader::default());
+            vote_request_from_wire(sent, local).expect("decodes")
         };
-        let sent = vote_request_to_wire(&request, wire::RaftHeader::default());
-        assert_eq!(vote_request_from_wire(sent).expect("decodes"), request);
+        assert_eq!(received(&transfer, leader), transfer);
+        assert_eq!(received(&ordinary, leader), ordinary);
+        for local in [Vote::new_committed(2, 1), Vote::new(3, 1), Vote::new_committed(4, 3)] {
+            assert_eq!(received(&transfer, local), ordinary, "a voter with the vote {local}");
+        }
+    }
+
+    #[test]
+    fn responses_and_transfers_round_trip() {
         let response = VoteResponse { vote: Vote::new(4, 2), vote_granted: true, last_log_id: None };
         let sent = vote_response_to_wire(&response, wire::RaftHeader::default(), 5);
         assert_eq!(vote_response_from_wire(sent).expect("decodes"), response);
@@ -381,8 +399,8 @@ mod tests {
         let results: [AppendResult; 4] = [
             Ok(None),
             Ok(Some(id)),
-            Err(StreamAppendError::Conflict(id)),
-            Err(StreamAppendError::HigherVote(Vote::new(5, 1))),
+            Err(AppendError::Conflict { log_id: id, hint: None }),
+            Err(AppendError::HigherVote(Vote::new(5, 1))),
         ];
         for result in results {
             let sent = append_result_to_wire(result.clone(), wire::RaftHeader::default(), 7);

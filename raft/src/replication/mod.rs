@@ -3,11 +3,8 @@
 
 mod commit_pacing;
 mod in_flight;
-pub(crate) mod reversions;
-mod revocable;
 
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -19,14 +16,12 @@ use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_app
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use openraft::type_config::alias::SnapshotOf;
 use prost::Message;
-use tokio::sync::OwnedMutexGuard;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use self::commit_pacing::pace_commits;
 use self::in_flight::InFlight;
-use self::revocable::revocable;
 use crate::config::{NodeId, Role};
 use crate::election::accepted_loss;
 use crate::endpoint::Endpoint;
@@ -36,9 +31,7 @@ use crate::network::peers::Peer;
 use crate::network::{convert, link};
 use crate::snapshot::pin::Pinned;
 use crate::snapshot::send::{Receiver, send_snapshot, skip_ahead};
-use crate::types::{
-    AppendRequest, AppendResponse, AppendResult, Node, TypeConfig, VoteRequest, VoteResponse, entry_id,
-};
+use crate::types::{AppendRequest, AppendResult, Node, TypeConfig, VoteRequest, VoteResponse, entry_id};
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -56,8 +49,6 @@ pub(crate) struct MemberClient {
     address: String,
     to_witness: bool,
     purpose: Purpose,
-    /// Held from the success of a snapshot transfer until openraft has queued it and drops the transfer's client.
-    snapshot_epoch: Option<OwnedMutexGuard<u64>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,40 +99,18 @@ fn is_from_wrong_node(status: &Status) -> bool {
 fn encode_append(
     endpoint: &Endpoint,
     target: NodeId,
-    mut request: AppendRequest,
+    request: AppendRequest,
 ) -> Result<wire::AppendRequest, Malformed> {
-    // openraft reads the commit index after it has checked the vote. If leadership changed in between, a follower of the old
-    // term would commit entries that the later term replaced.
-    request.leader_commit.take_if(|commit| commit.leader_id.term > request.vote.leader_id.term);
     let previous_head_crc = request.prev_log_id.and_then(|id| endpoint.cached_head_crc(entry_id(&id)));
     let request =
         convert::append_to_wire(request, endpoint.local.header(target), endpoint.clock.times_to_send())?;
     Ok(wire::AppendRequest { previous_head_crc, ..request })
 }
 
-/// Returns whether the request is empty because the entries that it should carry are purged.
-fn is_behind_purge(endpoint: &Endpoint, request: &AppendRequest) -> bool {
-    let purged = || Some(endpoint.log()?.purged()?.index.0);
-    request.entries.is_empty() && request.prev_log_id.map(|id| id.index) < purged()
-}
-
-/// Ends `requests` once this member has left `term`. openraft would read on in a log that the next leader has truncated.
-fn during_term(
-    endpoint: &Endpoint,
-    term: u64,
-    mut requests: impl Stream<Item = AppendRequest> + Unpin + 'static,
-) -> impl Stream<Item = AppendRequest> + 'static {
-    let files = endpoint.owner().map(|owner| owner.context().files.clone());
-    futures::stream::poll_fn(move |context| match files.as_ref().and_then(|files| files.vote()) {
-        Some(vote) if vote.term <= term => requests.poll_next_unpin(context),
-        _ => Poll::Ready(None),
-    })
-}
-
 impl MemberClient {
     fn new(endpoint: &Arc<Endpoint>, target: NodeId, node: &Node, purpose: Purpose) -> Self {
         let (address, to_witness) = (node.raft_address.clone(), node.role == Role::Witness);
-        Self { endpoint: endpoint.clone(), target, address, to_witness, purpose, snapshot_epoch: None }
+        Self { endpoint: endpoint.clone(), target, address, to_witness, purpose }
     }
 
     fn peer(&self) -> RpcResult<Arc<Peer>> {
@@ -237,7 +206,7 @@ impl MemberClient {
 impl RaftNetworkV2<TypeConfig> for MemberClient {
     type SnapshotData = Pinned;
 
-    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RpcResult<AppendResponse> {
+    async fn append_entries(&mut self, rpc: AppendRequest, option: RPCOption) -> RpcResult<AppendResult> {
         let peer = self.peer()?;
         let mut request = encode_append(&self.endpoint, self.target, rpc).map_err(network_error)?;
         if self.to_witness {
@@ -251,13 +220,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         };
         let response = self.send_request(option.hard_ttl(), rpc, |response| response.header.as_ref()).await?;
         self.observe(&response);
-        let response =
-            AppendResponse::from(convert::append_result_from_wire(response).map_err(network_error)?);
-        // A heartbeat names the member's last matched entry.
-        if response.is_conflict() {
-            self.endpoint.reversions.record(self.target).await;
-        }
-        Ok(response)
+        convert::append_result_from_wire(response).map_err(network_error)
     }
 
     fn stream_append<'s, S>(
@@ -289,11 +252,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let epoch = self.endpoint.reversions.epoch(self.target).await;
-        let response =
-            send_snapshot(&self.endpoint, self.receiver(), vote, snapshot.snapshot, cancel).await?;
-        self.snapshot_epoch = Some(epoch.lock().await.map_err(NetworkError::from_string)?);
-        Ok(response)
+        send_snapshot(&self.endpoint, self.receiver(), vote, snapshot.snapshot, cancel).await
     }
 
     async fn transfer_leader(
@@ -315,9 +274,6 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
 impl MemberClient {
     /// Opens the replication stream, which keeps a window of unacknowledged requests. openraft reads the log
     /// when the stream is polled, so a full window makes the next request larger.
-    ///
-    /// Takes the first request before connecting: openraft applies its backoff in the request stream, so an
-    /// unreachable member would otherwise be retried in a busy loop.
     async fn open_stream<'s, S>(&'s self, mut input: S) -> RpcResult<BoxStream<'s, RpcResult<AppendResult>>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
@@ -329,21 +285,19 @@ impl MemberClient {
         if self.to_witness {
             skip_ahead(&self.endpoint, self.receiver(), first.vote).await;
         }
-        let input = during_term(&self.endpoint, first.vote.leader_id.term, input);
         let input =
             Box::pin(pace_commits(futures::stream::iter([first]).chain(input), commit_pacing::INTERVAL));
         let stall = self.endpoint.append_stall;
-        let epoch = self.endpoint.reversions.epoch(self.target).await;
         let peer = self.peer()?;
         let link = peer.append_link();
         let window = Arc::new(Semaphore::new(self.endpoint.append_window));
         let in_flight =
             Arc::new(InFlight::new(self.endpoint.in_flight_to(self.target), peer.unacknowledged.clone()));
-        // openraft's request streams to one member share a cursor. The connection polls a request stream after its
-        // responses are dropped, and would take entries that the next stream then never sends.
         let without_link = link.is_none().then(|| peer.clone());
-        let (outgoing, guard) =
-            revocable(self.outgoing(input, window.clone(), in_flight.clone(), without_link).boxed());
+        // The connection's task polls the requests. They end with the responses, or it could wait for the window forever.
+        let (is_open, closed) = oneshot::channel::<()>();
+        let outgoing =
+            self.outgoing(input, window.clone(), in_flight.clone(), without_link).take_until(closed);
         let opened = async {
             self.endpoint.faults.wait_for_link(self.target).await;
             Ok(match link {
@@ -356,24 +310,18 @@ impl MemberClient {
             .map_err(|_| network_error(format!("node {}: no stream within {stall:?}", self.target)))?
             .inspect_err(|status| self.discard_if_wrong(status))
             .map_err(|status| from_status(&status))?;
-        let incoming = futures::stream::unfold(Some((responses, Instant::now(), None)), move |state| {
-            let _owned_by_responses = &guard;
-            let (window, in_flight, epoch) = (window.clone(), in_flight.clone(), epoch.clone());
+        let incoming = futures::stream::unfold(Some((responses, Instant::now())), move |state| {
+            let _owned_by_responses = &is_open;
+            let (window, in_flight) = (window.clone(), in_flight.clone());
             async move {
-                let (mut responses, last_ack, epoch_guard) = state?;
-                // openraft polls again after it has queued the previous result for its core, so no conflict overtakes it.
-                drop(epoch_guard);
+                let (mut responses, last_ack) = state?;
                 match self.next_response(&mut responses, &in_flight, last_ack, stall).await {
                     Ok(None) => None,
                     Ok(Some(result)) => {
-                        let epoch_guard = match epoch.lock().await {
-                            Ok(guard) => Some(guard),
-                            Err(reason) => return Some((Err(network_error(reason)), None)),
-                        };
                         in_flight.acknowledge();
                         window.add_permits(1);
                         // A rejection ends the stream; openraft opens a new one.
-                        let state = result.is_ok().then(|| (responses, Instant::now(), epoch_guard));
+                        let state = result.is_ok().then(|| (responses, Instant::now()));
                         Some((Ok(result), state))
                     }
                     Err(error) => Some((Err(error), None)),
@@ -406,10 +354,7 @@ impl MemberClient {
                 if endpoint.is_closed() {
                     return None;
                 }
-                // openraft would repeat a request behind the purge forever. It looks for newer instructions only when the
-                // stream ends.
-                let is_last = is_behind_purge(&endpoint, &request)
-                    || without_link.is_some_and(|peer| peer.append_link().is_some());
+                let is_last = without_link.is_some_and(|peer| peer.append_link().is_some());
                 let input = (!is_last).then_some(input);
                 endpoint.faults.wait_for_link(target).await;
                 let request = match encode_append(&endpoint, target, request) {

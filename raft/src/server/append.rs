@@ -11,7 +11,7 @@ use mq_protocol::cluster::raft_append_server::RaftAppend;
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Handlers, RpcResult, RpcStream, divergence, heartbeat, malformed, stopped};
+use super::{Handlers, RpcResult, RpcStream, divergence, malformed, stopped};
 use crate::clock::LeaderTimes;
 use crate::config::NodeId;
 use crate::endpoint::Endpoint;
@@ -116,10 +116,14 @@ impl link::Service for Handlers {
         let times = LeaderTimes { lease: request.lease_time, due: request.due_time };
         let replicated = request.replicated.unwrap_or(0);
         let request = decode_append(&endpoint, request).await?;
-        let result = heartbeat::respond(&endpoint, &raft, request).await?;
+        let result = raft.append_entries(request).await.map_err(stopped)?;
         if result.is_ok() {
             endpoint.replicated.store(replicated, Ordering::Release);
             endpoint.clock.observe_leader(times);
+            // Raft responds without waiting for pending writes, but a leader whose quorum cannot write must lose its lease.
+            if endpoint.disk_hung() {
+                return Err(Status::unavailable("the disk of this member is hung"));
+            }
         }
         endpoint.faults.wait_for_link(from).await;
         Ok(append_response(&endpoint, from, result))

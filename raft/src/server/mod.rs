@@ -3,7 +3,6 @@
 mod append;
 pub(crate) mod connections;
 mod divergence;
-mod heartbeat;
 pub(crate) mod transport;
 
 use std::pin::Pin;
@@ -83,7 +82,8 @@ impl Handlers {
         let (endpoint, from) = self.group(request.header.as_ref(), Uuid::Equal)?;
         let raft = endpoint.running()?;
         accepted_loss::record(&endpoint, request.accepted_loss_term).await.map_err(stopped)?;
-        let mut request = convert::vote_request_from_wire(request).map_err(malformed)?;
+        let local = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(stopped)?;
+        let mut request = convert::vote_request_from_wire(request, local).map_err(malformed)?;
         if seeded::has(Bug::WitnessVotesBlindly) && endpoint.is_witness {
             request.last_log_id = request.last_log_id.max(endpoint.last());
         }

@@ -28,7 +28,7 @@ pub struct Options {
     /// If set, members run a [`super::KeptState`] that checkpoints after this many frames; otherwise a
     /// [`super::MapState`].
     pub checkpoint_every: Option<u64>,
-    /// Enables openraft's leader restore, for the test that shows it to lose data.
+    /// Enables openraft's leader restore: a former leader campaigns as soon as it restarts.
     pub leader_restore: bool,
 }
 

@@ -67,7 +67,7 @@ async fn leader_with_hung_disk_transfers_leadership() {
     cluster.stop().await;
 }
 
-/// Heartbeat responses wait for the disk only if it hangs.
+/// A follower acknowledges heartbeats unless its disk hangs.
 #[apply(simulated!)]
 async fn quorum_with_slow_disks_keeps_its_leader_but_with_hung_disks_does_not() {
     let (_dir, gates, mut cluster) = gated_cluster(Options::default()).await;

@@ -1,13 +1,11 @@
 //! A leader that lost the tail of its own log must not resume its term.
 //!
-//! openraft's leader restore does that: the leader reuses the lost entry's id, followers that hold the
-//! original acknowledge by id alone, and acknowledged data is lost. It is disabled; this test shows that
-//! enabling it would be detected.
+//! It would reuse the lost entry's id, followers that hold the original would acknowledge by id alone, and
+//! acknowledged data would be lost.
 
 use std::io::{Seek, SeekFrom, Write};
 use std::time::Duration;
 
-use mq_raft::Timers;
 use mq_raft::testkit::{Cluster, Options, common_log};
 use mq_store::{LogIndex, Term};
 
@@ -23,13 +21,7 @@ struct Outcome {
 
 async fn crash_and_lose_leader_tail(leader_restore: bool) -> Outcome {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut options = Options { leader_restore, ..Options::steady() };
-    if leader_restore {
-        // The old leader resumes immediately; no other member may campaign meanwhile.
-        let seconds = Duration::from_secs;
-        let (election_min, election_max, quorum_loss_probe) = (seconds(3), seconds(4), seconds(9));
-        options.timers = Timers { election_min, election_max, quorum_loss_probe, ..Timers::test() };
-    }
+    let options = Options { leader_restore, ..Options::steady() };
     let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
     let (leader, term) = cluster.leader().await;
     let first = cluster.propose(leader, term, b"first").await.expect("acknowledged");
@@ -49,9 +41,7 @@ async fn crash_and_lose_leader_tail(leader_restore: bool) -> Outcome {
     file.write_all(&[0; 256]).expect("zeroed");
     file.sync_all().expect("synced");
 
-    if !leader_restore {
-        shorten_timers(&mut cluster);
-    }
+    shorten_timers(&mut cluster);
     cluster.start(leader).await.expect("restart");
     for other in (1..=3).filter(|id| *id != leader) {
         cluster.start(other).await.expect("restart");
@@ -64,9 +54,7 @@ async fn crash_and_lose_leader_tail(leader_restore: bool) -> Outcome {
         "{leader} then {new_leader} in {term}; first {:?}, second {second:?}, third {third:?}",
         first.id
     );
-    if !leader_restore {
-        cluster.applied(cluster.propose_anywhere(b"last").await.id.index.0).await;
-    }
+    cluster.applied(cluster.propose_anywhere(b"last").await.id.index.0).await;
     let stopped = cluster.members.iter().any(|m| m.fatal.lock().is_some());
     let logs = cluster.logs();
     let shortest = logs.iter().filter_map(|log| log.last()).map(|id| id.index.0).min().unwrap_or(0);
@@ -83,14 +71,9 @@ async fn crash_and_lose_leader_tail(leader_restore: bool) -> Outcome {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_entry_survives_leader_tail_loss_in_a_full_crash() {
-    let Outcome { logs_equal, first_kept_everywhere, stopped, trace } =
-        crash_and_lose_leader_tail(false).await;
-    assert!(logs_equal && first_kept_everywhere && !stopped, "{trace}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn enabling_leader_restore_loses_the_entry_detectably() {
-    let Outcome { logs_equal, first_kept_everywhere, stopped, trace } =
-        crash_and_lose_leader_tail(true).await;
-    assert!(!logs_equal || !first_kept_everywhere || stopped, "the loss was not detected: {trace}");
+    for leader_restore in [false, true] {
+        let Outcome { logs_equal, first_kept_everywhere, stopped, trace } =
+            crash_and_lose_leader_tail(leader_restore).await;
+        assert!(logs_equal && first_kept_everywhere && !stopped, "leader restore {leader_restore}: {trace}");
+    }
 }

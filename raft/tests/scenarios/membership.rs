@@ -171,6 +171,30 @@ async fn leadership_transfer_requires_a_caught_up_target() {
     cluster.stop().await;
 }
 
+/// The third voter never campaigns, so the former leader must.
+#[apply(simulated!)]
+async fn proposals_resume_when_the_target_fails_during_a_transfer() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut cluster = started(3, &dir, Options::default()).await;
+    let (leader, term) = cluster.leader().await;
+    let [passive, target] = others(3, leader)[..] else { panic!("three members") };
+    let timers = &mut cluster.members[usize::try_from(passive - 1).expect("fits in usize")].config.timers;
+    (timers.election_min, timers.election_max, timers.quorum_loss_probe) = (NEVER, NEVER * 2, NEVER * 4);
+    cluster.kill(passive).await;
+    cluster.start(passive).await.expect("restarts");
+    cluster.applied(cluster.propose_anywhere(b"before").await.id.index.0).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    cluster.isolate(target);
+    let started_at = Instant::now();
+    let outcome = cluster.group(leader).transfer_leadership(Some(target), soon()).await;
+    assert!(matches!(outcome, Err(TransferError::NoTarget(_))), "{outcome:?}");
+    cluster.propose_anywhere(b"resumed").await;
+    assert!(started_at.elapsed() < Duration::from_secs(2), "interrupted for {:?}", started_at.elapsed());
+    assert_eq!(cluster.leader_after(term).await.0, leader);
+    cluster.stop().await;
+}
+
 /// An unresponsive target must not block proposals until the deadline, whether it failed recently or long
 /// ago.
 #[apply(simulated!)]
