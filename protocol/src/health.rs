@@ -89,6 +89,14 @@ pub struct Finding {
     pub text: String,
 }
 
+impl Finding {
+    /// Names the Raft group in a finding of one of its tasks.
+    #[must_use]
+    pub fn in_group(self, group: &str) -> Self {
+        self.check.because(format!("{group} has {}", self.text))
+    }
+}
+
 /// Returns the `warnings` and the `failures` of a status response.
 #[must_use]
 pub fn warnings_and_failures(findings: &[Finding]) -> [Vec<String>; 2] {

@@ -487,6 +487,13 @@ async fn orderly_remoting_consumers_get_the_drained_copy_first() {
     assert_eq!(bodies(&ok(a, pull("locking", "t", 0, 0, 0)).await), numbers(1..=10));
     let held = b.call(pull("locking", "t", 0, 0, 600)).await.expect("a response");
     assert_eq!((held.code, held.optional_text("nextBeginOffset")), (response::PULL_NOT_FOUND, Some("0")));
+    wait_until("the status shows the wait", async || {
+        ok(b, Frame::request(request::LOCK_BATCH_MQ).with_json(&lock)).await;
+        let held = b.call(pull("locking", "t", 0, 0, 600)).await.expect("a response");
+        assert_eq!(held.code, response::PULL_NOT_FOUND);
+        scene.stalls().await.contains("consumer group locking has made no progress in topic t")
+    })
+    .await;
     let commit = Frame::request(request::UPDATE_CONSUMER_OFFSET).with("consumerGroup", "locking");
     let commit = commit.with("topic", "t").with("queueId", 0).with("commitOffset", 10);
     let (released, _) = tokio::join!(ok(b, pull("locking", "t", 0, 0, 20_000)), ok(a, commit));

@@ -63,9 +63,7 @@ pub(crate) struct Inner {
     transport: Arc<Transport>,
     pub cx: Context,
     clock: GroupClock,
-    /// Lets a restarted leader resume its old term without an election (openraft's `enable_leader_restore`).
-    /// If it lost the end of its log, it then reuses entry ids that followers already hold, which loses
-    /// acknowledged data. Only the regression test that demonstrates this enables it.
+    /// See `raft_config`. Only tests enable it.
     leader_restore: bool,
     retention: RetentionFloor,
     make_apply: MakeApply,
@@ -156,7 +154,6 @@ impl RaftGroup {
             installing: tokio::sync::Mutex::default(),
             staging: Arc::default(),
             transfers: Transfers::default(),
-            last_term_probe: tokio::sync::Mutex::default(),
         };
         crate::recovery::first_start::check(&cx).await?;
         let inner = Arc::new(Inner {
@@ -221,7 +218,7 @@ impl RaftGroup {
         let cx = &self.inner.cx;
         let term = Some(cx.leadership.borrow()).filter(|now| now.me).map(|now| now.term.0);
         let findings = cx.endpoint.tasks.findings(term).into_iter();
-        findings.map(|found| found.check.because(format!("{} has {}", cx.config.group, found.text))).collect()
+        findings.map(|found| found.in_group(&cx.config.group)).collect()
     }
 
     /// Sets the capacity check that precedes every proposal and append. Only the first call has an effect.

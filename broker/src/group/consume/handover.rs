@@ -151,7 +151,8 @@ impl ConsumeService {
         let waiting: Vec<_> = self.waiters.all.lock().range(range).map(|(key, _)| *key).collect();
         let describe = |key| {
             let (_, topic) = self.view.resolve(key)?;
-            Some((topic.name.clone(), self.subscription_wait(group, &topic)?))
+            let (queue, offset) = self.held_message(key, &topic)?;
+            Some((topic.name.clone(), self.handover_wait((group, &topic), queue, offset)?))
         };
         waiting.into_iter().filter_map(describe).collect()
     }
@@ -166,9 +167,10 @@ impl ConsumeService {
         stalled.sort_unstable();
         let mut waits = stalled.into_iter().rev().filter_map(|(stall, key)| {
             let (group, topic) = self.view.resolve(key)?;
-            Some((stall, self.subscription_wait(&group, &topic)?, group, topic))
+            Some((stall, self.held_message(key, &topic)?, group, topic))
         });
-        let (stall, reason, group, topic) = waits.next()?;
+        let (stall, (queue, offset), group, topic) = waits.next()?;
+        let reason = self.handover_wait((&group, &topic), queue, offset)?;
         let others = match waits.count() {
             0 => String::new(),
             count => format!(" Other subscriptions that wait: {count}; see `mqadmin consumerProgress`."),
@@ -181,11 +183,11 @@ impl ConsumeService {
         ))
     }
 
-    /// Returns the cause and the remedy if a gate holds back any message of a subscription.
-    fn subscription_wait(&self, group: &SubscriptionGroup, topic: &Topic) -> Option<String> {
+    /// Returns the queue and the offset of a message that a gate holds back from a subscription.
+    fn held_message(&self, key: SubscriptionKey, topic: &Topic) -> Option<(u32, u64)> {
         (0..topic.queues).find_map(|queue| {
-            let (_, end) = self.view.queue_range(QueueId::new(topic.id, topic.incarnation, queue));
-            self.handover_wait((group, topic), queue, end.checked_sub(1)?)
+            let (_, end) = self.view.queue_range(key.queue(queue).queue);
+            self.view.first_gated(key.queue(queue)).filter(|first| *first < end).map(|first| (queue, first))
         })
     }
 

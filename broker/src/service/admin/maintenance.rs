@@ -85,10 +85,8 @@ impl AdminService {
                     format!("{} has failed to update its key index: {error}; it is retried", group.name);
                 Check::AuxiliaryTasks.because(text)
             }));
-            let rebuild = shared.rebuild.findings(None).into_iter();
-            findings.extend(
-                rebuild.map(|found| found.check.because(format!("{} has {}", group.name, found.text))),
-            );
+            findings
+                .extend(shared.rebuild.findings(None).into_iter().map(|found| found.in_group(&group.name)));
             findings.extend(open.consumer.handover_stall().map(|text| Check::OrderedConsumers.because(text)));
         }
         findings
