@@ -19,6 +19,10 @@ PAGES = ("cli", "configuration", "metrics")
 # The flags with which cargo-semver-checks generates its own input.
 JSON_FLAGS = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow"
 LINT_FAILURE = 100
+# The only crate whose API may grow.
+CLIENT = "mq-client"
+# The location of a protobuf type.
+GENERATED_FILE = r"/out/[\w.]+\.rs:\d+"
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:
@@ -74,29 +78,45 @@ def rustdoc_json(source: Path, crates: list[str], cache: Path) -> dict[str, Path
     return outputs
 
 
-def lint_failures(report: str) -> Iterator[str]:
-    """Yields each failure in a report of cargo-semver-checks, without its source location."""
+def lint_failures(report: str) -> Iterator[tuple[str, str]]:
+    """Yields the lint and the item of each failure in a report of cargo-semver-checks."""
     for section in re.split(r"^--- ", report, flags=re.MULTILINE):
         if lint := re.match(r"failure (\w+):", section):
             items = section.partition("Failed in:\n")[2].strip().splitlines()
             for item in items or ["no item named"]:
-                yield f"{lint[1]}: " + re.sub(r",? (previously )?(in|at) (file )?(/.*?|\S+):\d+", "", item.strip())
+                yield lint[1], item.strip()
 
 
-def breaking_changes(baseline: Path, current: Path) -> set[str]:
-    """Returns the breaking changes between two files of rustdoc JSON."""
-    inputs = (f"--baseline-rustdoc={baseline}", f"--current-rustdoc={current}")
+def without_location(item: str) -> str:
+    """Removes the source location from the item of a failure."""
+    return re.sub(r",? (previously )?(in|at) (file )?(/.*?|\S+):\d+", "", item)
+
+
+def compare(before: Path, after: Path) -> list[tuple[str, str]]:
+    """Returns the lint and the item of each breaking change between two files of rustdoc JSON."""
+    inputs = (f"--baseline-rustdoc={before}", f"--current-rustdoc={after}")
     # A minor release may add and deprecate items, but not break them.
     command = ("cargo", "semver-checks", "--color=never", "--release-type=minor", *inputs)
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    changes = set(lint_failures(result.stdout))
-    if result.returncode != (LINT_FAILURE if changes else 0):
-        sys.exit(f"{result.stdout}{result.stderr}error: cargo-semver-checks exited with {result.returncode} on {current}")
-    return changes
+    failures = list(lint_failures(result.stdout))
+    if result.returncode != (LINT_FAILURE if failures else 0):
+        sys.exit(f"{result.stdout}{result.stderr}error: cargo-semver-checks exited with {result.returncode} on {after}")
+    return failures
+
+
+def breaking_changes(baseline: Path, current: Path) -> set[str]:
+    """Returns the changes that break a program written for the baseline."""
+    return {f"{lint}: {without_location(item)}" for lint, item in compare(baseline, current)}
+
+
+def additions(baseline: Path, current: Path) -> set[str]:
+    """Returns the new documented items, apart from generated ones: those that a return to the baseline would remove or hide."""
+    removals = (item for lint, item in compare(current, baseline) if re.search("missing|removed|doc_hidden", lint))
+    return {f"added: {without_location(item)}" for item in removals if not re.search(GENERATED_FILE, item)}
 
 
 def api_changes(crates: list[str]) -> Iterator[tuple[str, set[str]]]:
-    """Yields each crate with its breaking changes."""
+    """Yields each crate with its breaking changes and, except for the client, its additions."""
     cache = Path(os.environ["CARGO_TARGET_DIR"]).resolve() / "compatibility"
     cache.mkdir(parents=True, exist_ok=True)
     generator = hashlib.sha256((run("rustdoc", "--version") + JSON_FLAGS).encode()).hexdigest()[:12]
@@ -107,7 +127,8 @@ def api_changes(crates: list[str]) -> Iterator[tuple[str, set[str]]]:
             for crate, output in rustdoc_json(extract_baseline(cache), crates, cache).items():
                 output.rename(baselines[crate])
         for crate, output in rustdoc_json(ROOT, crates, cache).items():
-            yield crate, breaking_changes(baselines[crate], output)
+            added = set() if crate == CLIENT else additions(baselines[crate], output)
+            yield crate, breaking_changes(baselines[crate], output) | added
 
 
 def annotations(entry: str, label: str) -> list[str]:
@@ -201,6 +222,8 @@ def main() -> int:
         for error in errors:
             print(f"error: [{scope}] {error}", file=sys.stderr)
             failed = True
+        if any(error.startswith("added: ") for error in errors):
+            print(f"move new items to the hidden module `internal` of {scope}, or give a reason in {EXCEPTIONS}", file=sys.stderr)
         if not errors:
             print(f"{scope}: compatible with {BASELINE_VERSION}, {len(changes)} exceptions", flush=True)
     return 1 if failed else 0

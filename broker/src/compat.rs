@@ -1,6 +1,7 @@
 //! The module paths and names of release 0.1.0. The compatibility check skips hidden items, so this test names them:
 //!
 //! ```no_run
+//! use mq_broker::api::grpc::MessagingApi;
 //! use mq_broker::api::grpc::context::{Link, Peer, Port};
 //! use mq_broker::api::listener::{Bound, Listener};
 //! use mq_broker::clients::{Client, Clients, Use, Wanted};
@@ -54,6 +55,8 @@ pub mod api {
     pub use mq_node::listener;
 
     pub mod grpc {
+        pub use crate::frontend::grpc::GrpcFrontend as MessagingApi;
+
         pub mod context {
             pub use mq_node::listener::{Connection as Link, Peer, Port};
         }

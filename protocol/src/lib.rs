@@ -17,6 +17,8 @@ pub mod headers;
 #[doc(hidden)]
 pub mod health;
 #[doc(hidden)]
+pub mod internal;
+#[doc(hidden)]
 pub mod kv_namespaces;
 mod member;
 pub mod message;

@@ -199,13 +199,6 @@ pub fn quote(text: &str) -> String {
     format!("{:?}", &text[..text.floor_char_boundary(128)])
 }
 
-/// Returns the consumer group that a retry or dead-letter topic belongs to.
-#[doc(hidden)]
-#[must_use]
-pub fn owner_of(topic: &str) -> Option<&str> {
-    topic.strip_prefix(RETRY_PREFIX).or_else(|| topic.strip_prefix(DEAD_LETTER_PREFIX))
-}
-
 /// Checks a client-visible topic name: at most 127 bytes, or 255 for `%RETRY%` and `%DLQ%` topics.
 pub fn topic(name: &str) -> Result<(), Invalid> {
     let derived = name.starts_with(RETRY_PREFIX) || name.starts_with(DEAD_LETTER_PREFIX);

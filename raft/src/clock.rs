@@ -36,7 +36,6 @@ const TOLERANCE_MS: u64 = 1_000;
 const CURRENT_MS: u64 = 5_000;
 
 /// How the clocks of a group differ, as its leader sees them.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClockReport {
     /// The ms by which each responding member's clock is ahead of the median. If the voters are tied, both sides differ.

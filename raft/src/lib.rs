@@ -45,8 +45,6 @@ pub use apply::{
 #[doc(hidden)]
 pub use capacity::CapacityCheck as Room;
 pub use capacity::{CapacityCheck, CapacityExceeded};
-#[doc(hidden)]
-pub use clock::ClockReport;
 #[expect(deprecated, reason = "re-exports the alias")]
 pub use compat::NoRoom;
 pub use config::{
@@ -69,6 +67,12 @@ pub use sections::{GroupSection, MemberSection};
 pub use server::connections::{Connection, PENDING_RESETS_MAX, connections};
 pub use server::transport::Transport;
 pub use view::{GroupState, GroupStatusView, LeaderInfo, Leadership, MemberView, TransferView};
+
+/// Items that only the other crates of the workspace use. They are not API, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::clock::ClockReport;
+}
 
 /// Returns a log filter that shows `level` and above, without openraft's own lines.
 ///

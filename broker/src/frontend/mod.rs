@@ -7,7 +7,7 @@ mod context;
 mod fields;
 mod forwarded;
 mod group_ids;
-mod grpc;
+pub(crate) mod grpc;
 mod pending;
 pub(crate) mod remoting;
 mod settings;
@@ -36,7 +36,6 @@ use self::fields::FieldLimitedBody;
 use self::forwarded::ForwardedFrontend;
 use self::group_ids::WithGroupIds;
 use self::grpc::GrpcFrontend;
-use self::pending::PendingResponses;
 use self::remoting::RemotingFrontend;
 use crate::service::AdminService;
 use crate::service::data::FAMILIES;
@@ -54,8 +53,8 @@ pub(crate) fn routes(
         };
     }
     let service = Arc::clone(&admin.broker);
-    let pending = Arc::new(PendingResponses::new(service.config.limits.unread_bytes_max));
-    let grpc = Arc::new(GrpcFrontend::new(Arc::clone(&service), Arc::clone(&pending)));
+    let grpc = Arc::new(GrpcFrontend::from(Arc::clone(&service)));
+    let pending = Arc::clone(&grpc.pending);
     let sharing = limited!(QueueSharingServer::from_arc(Arc::clone(&grpc)));
     let messaging = limited!(MessagingServiceServer::from_arc(grpc));
     let messaging = WithGroupIds { inner: messaging, service: Arc::clone(&service) };

@@ -2,15 +2,21 @@
 
 use std::net::SocketAddr;
 
+use mq_broker::api::grpc::MessagingApi;
 use mq_broker::model::{
     AckRequest, ClientInfo, Forwarding, Message, MessageType, Outcome, PopRequest, RequestContext,
     SendRequest, resource,
 };
 use mq_protocol::message::Record;
+use mq_protocol::v2;
+use mq_protocol::v2::messaging_service_server::MessagingService as _;
 use mq_timing::DEADLINE;
 
 use crate::manual_clock;
-use crate::support::{cluster, put_group, put_topic, stable_leader, stop, wait_for_leader};
+use crate::support::{
+    Client, OK, cluster, code, message, put_group, put_topic, stable_leader, started, stop, stored,
+    wait_for_leader,
+};
 
 fn context(address: SocketAddr) -> RequestContext {
     let client = ClientInfo { id: "client".into(), address: Some(address), ..ClientInfo::default() };
@@ -72,5 +78,17 @@ async fn follower_sends_pops_and_acks() {
     clock.advance(11_000);
     let after_invisible_duration = PopRequest { poll_ms: Some(100), ..pop };
     assert_eq!(service.pop(&context(address), after_invisible_duration).await.expect("polled"), []);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messaging_api_of_the_first_release_stores_a_message() {
+    let (_env, configs, brokers) = started(1).await;
+    put_topic(&configs[0], "orders", MessageType::Normal).await;
+    let api = MessagingApi::from(brokers[0].service().clone());
+    let send = v2::SendMessageRequest { messages: vec![message("orders", "hello")] };
+    let response = api.clone().send_message(Client::for_node(&configs[0]).request(send)).await;
+    assert_eq!(code(&response.expect("a response").get_ref().status), OK);
+    assert_eq!(stored(&configs[0], "orders").await, 1);
     stop(brokers).await;
 }

@@ -29,19 +29,24 @@ use crate::service::{BrokerService, validate};
 
 type Reply<T> = tonic::Result<Response<T>>;
 
-pub(super) struct GrpcFrontend {
+/// The RocketMQ 5 service of a broker. It checks no credentials: the broker's listeners do that in front of it.
+#[derive(Clone)]
+pub struct GrpcFrontend {
     service: Arc<BrokerService>,
-    pending: Arc<PendingResponses>,
+    pub(super) pending: Arc<PendingResponses>,
     /// One permit per open telemetry stream.
     sessions: Arc<Semaphore>,
 }
 
-impl GrpcFrontend {
-    pub(super) fn new(service: Arc<BrokerService>, pending: Arc<PendingResponses>) -> Self {
+impl From<Arc<BrokerService>> for GrpcFrontend {
+    fn from(service: Arc<BrokerService>) -> Self {
+        let pending = Arc::new(PendingResponses::new(service.config.limits.unread_bytes_max));
         let sessions = Arc::new(Semaphore::new(service.config.limits.clients_max as usize));
         Self { service, pending, sessions }
     }
+}
 
+impl GrpcFrontend {
     /// Builds a unary response from its status and its value, which is the default after a failure.
     fn reply<T: Default, R>(
         &self,

@@ -4,7 +4,7 @@ use mq_protocol::cluster::{CorrectTimeRequest, CorrectTimeResponse, TimeCommand}
 use mq_protocol::command;
 use mq_protocol::feature_level::CLOCK_INDEPENDENCE;
 use mq_protocol::health::{self, CLOCK_SKEW_MS_MAX, Finding};
-use mq_raft::ClockReport;
+use mq_raft::internal::ClockReport;
 
 use super::{AdminService, ok};
 use crate::group::{BrokerGroup, encode_command};

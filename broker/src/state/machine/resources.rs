@@ -5,8 +5,9 @@ use mq_protocol::cluster::{
     TopicResult, item_result::Code, subscription_group_command::Action,
 };
 use mq_protocol::feature_level::{KEPT_OFFSETS, TRIM};
+use mq_protocol::internal::owner_of;
 use mq_protocol::message::Relocation;
-use mq_protocol::names::{owner_of, resource_key};
+use mq_protocol::names::resource_key;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::seeded::{self, Bug};
 use mq_store::{LogOffset, WriteBatch};

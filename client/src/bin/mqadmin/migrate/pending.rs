@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use mq_protocol::internal::owner_of;
 use mq_protocol::message::Record;
 use mq_protocol::message::properties::{find, name};
-use mq_protocol::names::{RETRY_PREFIX, owner_of};
+use mq_protocol::names::RETRY_PREFIX;
 use mq_remoting::migration::{Kind, Remainder};
 use mq_remoting::{Frame, request};
 use parking_lot::Mutex;

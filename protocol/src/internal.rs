@@ -1,0 +1,9 @@
+//! Items that only the other crates of the workspace use. They are not API, and may change in any release.
+
+use crate::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
+
+/// Returns the consumer group that a retry or dead-letter topic belongs to.
+#[must_use]
+pub fn owner_of(topic: &str) -> Option<&str> {
+    topic.strip_prefix(RETRY_PREFIX).or_else(|| topic.strip_prefix(DEAD_LETTER_PREFIX))
+}
