@@ -17,6 +17,7 @@ const HOSTS: [u8; 3] = [1, 2, 3];
 const NAME_SERVERS: [&str; 3] = ["h1:9876", "h2:9876", "h3:9876"];
 
 #[test]
+#[ignore = "needs root or user namespaces"]
 fn plaintext_cluster_heals() {
     if let Some(work) = isolate("address_swap::plaintext_cluster_heals") {
         swap(&work, "");
@@ -24,6 +25,7 @@ fn plaintext_cluster_heals() {
 }
 
 #[test]
+#[ignore = "needs root or user namespaces"]
 fn cluster_with_node_tls_heals() {
     let Some(work) = isolate("address_swap::cluster_with_node_tls_heals") else { return };
     let issuer = Cluster::builder().secure().prepare();
@@ -46,7 +48,7 @@ fn isolate(test: &str) -> Option<PathBuf> {
     let mut unshare =
         command("unshare", "--user --map-root-user --net --pid --kill-child --mount-proc sh -c");
     unshare.arg(script).arg(work.path()).arg(std::env::current_exe().expect("a path"));
-    unshare.args(["--exact", test, "--nocapture"]).env(WORK, work.path()).timeout(TIMEOUT * 4);
+    unshare.args(["--exact", test, "--ignored", "--nocapture"]).env(WORK, work.path()).timeout(TIMEOUT * 4);
     eprintln!("{}", unshare.exits(0, "healed"));
     None
 }

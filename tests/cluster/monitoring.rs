@@ -17,6 +17,7 @@ const BILLING: &str = r#"{consumer_group="billing",topic="orders"}"#;
 const LEGACY: &str = r#"{consumer_group="legacy",topic="invoices"}"#;
 
 #[test]
+#[ignore = "needs Prometheus, which `make setup` installs"]
 fn alert_rules_pass_their_unit_tests() {
     let directory = repository().join("deploy/monitoring");
     command(program("promtool"), "check rules --lint-fatal alerts.yml").current_dir(&directory).run();
@@ -24,6 +25,7 @@ fn alert_rules_pass_their_unit_tests() {
 }
 
 #[test]
+#[ignore = "needs Prometheus, which `make setup` installs"]
 fn gauges_follow_the_traffic_and_every_shipped_query_matches_the_scrape() {
     let builder = Cluster::builder().secure().broker_groups(&["broker-a", "broker-b"]);
     // The remoting requests below are neither signed nor encrypted.

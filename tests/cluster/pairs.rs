@@ -108,7 +108,7 @@ fn size(dir: &Path) -> u64 {
 }
 
 #[test]
-#[ignore = "writes 10 GiB on each member; run by `make long`"]
+#[ignore = "writes 10 GiB on each member; see `.ci/job long:list`"]
 fn the_witness_stays_under_256_mib_during_10_gib_of_traffic() {
     // The brokers delete old segments, so that the test needs about 8 GiB of disk space.
     let builder = Cluster::builder().pair().timers("lan").set("retention.log_bytes_max", "3GiB");

@@ -24,9 +24,14 @@ pub fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is inside the repository")
 }
 
-/// Returns the directory of the binaries under test, from `MQ_BIN`.
+/// Returns the directory of the binaries under test: `MQ_BIN`, or else those that cargo built with this test.
 pub fn bin_dir() -> PathBuf {
-    bin_dir_from("MQ_BIN")
+    if std::env::var_os("MQ_BIN").is_some() {
+        return bin_dir_from("MQ_BIN");
+    }
+    let test = std::env::current_exe().expect("failed to locate the test program");
+    let dir = test.ancestors().nth(2).expect("cargo puts tests in PROFILE/deps");
+    with_programs(dir.to_owned(), "run `cargo test --workspace` or set MQ_BIN")
 }
 
 /// Returns the directory of binaries that an environment variable names. A relative path starts at the
@@ -35,9 +40,13 @@ pub fn bin_dir_from(variable: &str) -> PathBuf {
     let Some(dir) = std::env::var_os(variable) else {
         panic!("{variable} is not set: it must name a directory of RaftMQ binaries (see tests/README.md)");
     };
-    let dir = repository().join(dir);
+    with_programs(repository().join(dir), &format!("correct {variable}"))
+}
+
+/// Returns `dir` after checking that it has the servers and `mqadmin`.
+fn with_programs(dir: PathBuf, remedy: &str) -> PathBuf {
     for program in ["mqnamesrv", "mqbroker", "mqadmin"] {
-        assert!(dir.join(program).is_file(), "{variable}: no {program} in {}", dir.display());
+        assert!(dir.join(program).is_file(), "no {program} in {}; {remedy}", dir.display());
     }
     dir
 }

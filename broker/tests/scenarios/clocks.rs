@@ -94,7 +94,7 @@ async fn clock_jumps_do_not_affect_redelivery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes more than a minute; part of `make long`"]
+#[ignore = "takes more than a minute; see `.ci/job long:list`"]
 async fn clock_jumps_for_a_minute_do_not_affect_redelivery() {
     check_redelivery_during_clock_jumps(60).await;
 }

@@ -16,7 +16,7 @@ use crate::support::{Client, OK, channel, code, free_ports, message, receive, te
 
 /// Number of distinct topic and group names.
 const NAMES: usize = 20;
-/// Default number of rounds. `MQ_CYCLES` overrides it (`make long`).
+/// Default number of rounds. `MQ_CYCLES` overrides it.
 const ROUNDS: usize = 60;
 /// Allowed memory growth, for buffers that fill once: the log's ring buffer, memtables and state caches.
 const MEMORY_MIB: u64 = 32;

@@ -80,7 +80,7 @@ async fn each_corrupt_file_is_reported_or_harmless() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; part of `make long`"]
+#[ignore = "takes minutes; see `.ci/job long:list`"]
 async fn each_corrupt_file_is_reported_or_harmless_with_rocksdb_and_sealed_segments() {
     replace_each_file(Backend::Rocks, 64 << 10).await;
 }

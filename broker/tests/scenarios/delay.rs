@@ -111,7 +111,7 @@ async fn delayed_messages_survive_crashes_and_become_visible_once() {
 
 /// Full scale: 10,000 messages due over 60 s.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes more than a minute; part of `make long`"]
+#[ignore = "takes more than a minute; see `.ci/job long:list`"]
 async fn ten_thousand_delayed_messages_survive_crashes() {
     check_crashes_with_pending_messages(200, 300, 50).await;
 }

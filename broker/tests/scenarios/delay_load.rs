@@ -125,7 +125,7 @@ async fn small_backlog_does_not_delay_due_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; part of `make long`"]
+#[ignore = "takes minutes; see `.ci/job long:list`"]
 async fn backlog_of_a_million_does_not_delay_due_messages() {
     check_latency_with_backlog(1_000_000, 2_000, 60).await;
 }
@@ -187,7 +187,7 @@ async fn pending_half_messages_are_rolled_back_with_their_topic() {
 
 /// With 100,000 pending half messages, sends keep 80 % of their rate.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measures the whole machine: run it alone; part of `make long`"]
+#[ignore = "measures the whole machine: run it alone; see `.ci/job long:list`"]
 async fn pending_half_messages_do_not_slow_down_sends() {
     let (baseline, loaded) = compare_send_rates(start().await, 100_000, (3, 50_000)).await;
     println!(

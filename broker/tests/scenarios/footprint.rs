@@ -29,7 +29,7 @@ fn ticks(process: &ChildGuard) -> u64 {
 /// An unacked message, an idle group and a delayed message do not pin the log, and the delayed message is
 /// still delivered.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; part of `make long`"]
+#[ignore = "takes minutes; see `.ci/job long:list`"]
 async fn ten_gib_pass_through_a_log_of_half_a_gib() {
     const LOG_BYTES_MAX: u64 = 512 << 20;
     let dir = tempfile::tempdir().expect("a directory");
@@ -84,7 +84,7 @@ async fn ten_gib_pass_through_a_log_of_half_a_gib() {
 
 /// Uses the default timers.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten minutes; part of `make long`"]
+#[ignore = "takes ten minutes; see `.ci/job long:list`"]
 async fn fifty_consumers_idle_for_ten_minutes_use_little_disk_and_cpu() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut configs = cluster(dir.path(), 3);

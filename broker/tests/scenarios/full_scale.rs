@@ -1,6 +1,6 @@
 //! Full-scale scenarios that use the default durations and take minutes. Scaled-down versions are in the
 //! module of each feature.
-//! Run by `make long`: `cargo test -p mq-broker --test scenarios -- --ignored full_scale`.
+//! Run them with `cargo test -p mq-broker --test scenarios -- --ignored full_scale`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -89,7 +89,7 @@ fn start_heartbeats(client: &Client, group: &'static str) -> CancellationToken {
 /// A push consumer holds a message for 120 s across a leader kill. Then ten messages are redelivered after
 /// the consumer dies, and ten more after it terminates gracefully.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; part of `make long`"]
+#[ignore = "takes minutes; see `.ci/job long:list`"]
 async fn push_consumer_holds_a_message_for_two_minutes_and_releases_it_on_exit() {
     let (_env, configs, mut brokers) = started(3).await;
     topic_and_group(&configs[0], "t").await;
@@ -187,7 +187,7 @@ async fn check_stale_handle(client: &Client, other: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; part of `make long`"]
+#[ignore = "takes minutes; see `.ci/job long:list`"]
 async fn long_invisible_durations_expire_on_time() {
     let (_env, configs, brokers) = started(3).await;
     for name in ["same", "new", "stale"] {
@@ -206,7 +206,7 @@ async fn long_invisible_durations_expire_on_time() {
 
 /// Forty deliveries with an invisible duration of 20 s.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes half a minute; part of `make long`"]
+#[ignore = "takes half a minute; see `.ci/job long:list`"]
 async fn redelivery_is_on_time_across_two_leader_failures() {
     let (_env, configs, mut brokers) = started(5).await;
     topic_and_group(&configs[0], "t").await;
@@ -248,7 +248,7 @@ async fn redelivery_is_on_time_across_two_leader_failures() {
 
 /// Backoffs of 1 s, 5 s and 10 s between four deliveries, then the dead-letter queue.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes half a minute; part of `make long`"]
+#[ignore = "takes half a minute; see `.ci/job long:list`"]
 async fn push_consumer_retries_follow_the_groups_backoff() {
     let (_env, configs, brokers) = started(3).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;

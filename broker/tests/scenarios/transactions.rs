@@ -194,7 +194,7 @@ async fn ended_transactions_are_not_checked_after_failover() {
 
 /// Full scale: 1,000 transactions, checked every 2 s.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes half a minute; part of `make long`"]
+#[ignore = "takes half a minute; see `.ci/job long:list`"]
 async fn thousand_ended_transactions_are_not_checked_after_failover() {
     assert_only_open_transactions_are_checked(1_000, 2_000).await;
 }

@@ -66,6 +66,7 @@ async fn transfer_to(config: &Config, target: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
 async fn a_broker_survives_another_program_taking_its_headroom() {
     let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -98,6 +99,7 @@ async fn a_broker_survives_another_program_taking_its_headroom() {
 /// The volume fills completely under load. Sends are rejected with a retryable code, acknowledged messages
 /// can still be received and acked using the headroom, and sends resume once space is freed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
 async fn full_volume_can_be_drained_and_recovers() {
     let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -161,6 +163,7 @@ async fn full_volume_can_be_drained_and_recovers() {
 /// The log fills the smallest volume. That member transfers leadership and sends continue. Once the messages
 /// are consumed, it purges their segments like the others, although it cannot append, and catches up.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
 async fn member_with_a_full_volume_transfers_leadership_purges_and_catches_up() {
     let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -218,6 +221,7 @@ async fn member_with_a_full_volume_transfers_leadership_purges_and_catches_up() 
 
 /// Only the brokers write to the volumes, and nothing can be freed before the topic is deleted.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
 async fn volumes_smaller_than_a_segment_recover_when_the_topic_is_deleted() {
     let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -266,6 +270,7 @@ async fn volumes_smaller_than_a_segment_recover_when_the_topic_is_deleted() {
 
 /// Three members with 1 MiB segments, each on a volume of 256 MiB.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
 async fn consumed_segments_are_freed_behind_delays_traces_and_redriven_letters() {
     let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -304,6 +309,7 @@ async fn consumed_segments_are_freed_behind_delays_traces_and_redriven_letters()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
 async fn a_start_on_a_full_volume_reports_the_disk_and_no_corruption() {
     let _permit = test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");

@@ -1,5 +1,4 @@
-//! Tests the sandbox's fault primitives. Each test re-executes this binary in a sandbox, and fails without
-//! root.
+//! Tests the sandbox's fault primitives. Each test re-executes this binary in a sandbox.
 
 #![expect(clippy::disallowed_methods, reason = "the disk under test is written the plain way")]
 
@@ -29,26 +28,31 @@ fn run_inside(test: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn partitions_affect_only_their_links_and_heal() {
     run_inside("sandbox::inside_partitions");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_slow_link_delays_its_direction_until_it_is_restored() {
     run_inside("sandbox::inside_slow_links");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_cut_loses_only_unsynced_data() {
     run_inside("sandbox::inside_power_cut");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_frozen_disk_blocks_writes_and_a_full_one_fails_them() {
     run_inside("sandbox::inside_frozen_and_full");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_signal_to_the_pid_of_a_sandboxed_run_ends_it() {
     // The script gets the signal too, and either exit may be reported.
     for (signal, reasons) in

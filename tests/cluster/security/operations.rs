@@ -47,7 +47,7 @@ fn certificates_audit_log_secrets_and_name_server_outage() {
 }
 
 #[test]
-#[ignore = "three rolling restarts; run by `make long`"]
+#[ignore = "three rolling restarts; see `.ci/job long:list`"]
 fn a_running_cluster_is_secured_without_losing_a_message() {
     let cluster = Cluster::start();
     create(&cluster, &["plain", "signed"], &["plain", "signed"]);
