@@ -20,12 +20,12 @@ help:
 	@echo "make dist               a tarball, a Debian package and an RPM in dist/"
 	@echo "make install [PREFIX=]  installs the programs, systemd units and completions (default: /usr/local)"
 	@echo "make test               the Rust tests, the cluster tests and a short fault run; needs no root"
-	@echo "make test-all           everything that CI runs: also linters, official clients, packages and sandboxed faults"
+	@echo "make test-all           also linters, official clients, packages and sandboxed faults"
 	@echo "make test STAGES=...    only these stages: $$(bash .ci/stages --list)"
 	@echo "make check              formatting, linters, documentation and Rust tests"
 	@echo "make fix                formats the code and applies clippy's fixes"
 	@echo "make simulate [ARGS=]   runs a Raft group under random faults in a deterministic simulation"
-	@echo "make long               long-running tests; resumes after an interruption"
+	@echo "make long [PART=]       three parts of up to an hour each: replication, soak, compatibility"
 	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
 	@echo "make bench [ARGS=...]   measures RaftMQ beside NATS, RocketMQ and Kafka (options: bench/README.md)"
 	@echo "make bench-long         measures ten minutes of sustained load, and backlogs of 2 and 20 million messages"
@@ -90,7 +90,7 @@ simulate: setup-build
 	@$(WITH_ENV) exec "$$CARGO_TARGET_DIR/debug/examples/mqsim" $(or $(ARGS),search --time-limit 1m)
 
 long:
-	@bash .ci/stages long
+	@bash .ci/stages long$(if $(PART),-$(PART))
 
 matrices: setup release
 	@bash .ci/job matrices
