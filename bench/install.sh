@@ -6,7 +6,7 @@ shopt -s inherit_errexit
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/build-env.sh
 
-readonly PREVIOUS=0eff6656
+readonly PREVIOUS=af663d9c
 peer=${1:-}
 inputs=("bench/$peer"/*)
 if [ "$peer" = grpc ]; then inputs+=(bench/rocketmq/ApplicationDriver.java); fi

@@ -29,7 +29,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--duration", type=bounded(float, 0.1, 600), default=1.5, help="seconds of each window (default: %(default)s)")
     add("--warm-up", type=bounded(float, 0, 600), default=0.5, help="seconds before each window (default: %(default)s)")
     add("--jvm-warm-up", type=bounded(float, 0, 10), default=1, metavar="FACTOR", help="scales the Java application's warm-up (default: %(default)s)")
-    add("--previous-bin", type=absolute, help="directory of the binaries to compare with (default: 0eff6656, built from the Git history)")
+    add("--previous-bin", type=absolute, help="directory of the binaries to compare with (default: af663d9c, built from the Git history)")
     harness.add_directories(parser)
     return parser.parse_args()
 

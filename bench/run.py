@@ -31,7 +31,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--duration", type=bounded(float, 0.1, 600), help="seconds of each measurement (default: 10 for the Java application, otherwise 3)")
     add("--warm-up", type=bounded(float, 0, 600), default=1, help="seconds of load before each measurement (default: %(default)s)")
     add("--jvm-warm-up", type=bounded(float, 0, 10), default=1, metavar="FACTOR", help="scales the warm-up of the JVMs; 0 skips it")
-    add("--previous-bin", type=absolute, help="directory of the binaries of 0eff6656 (default: built from the Git history)")
+    add("--previous-bin", type=absolute, help="directory of the binaries of af663d9c (default: built from the Git history)")
     harness.add_directories(parser)
     add("--render", type=absolute, metavar="JSON", help="measure nothing; write the table and the plot of an earlier results.json")
     return parser.parse_args()

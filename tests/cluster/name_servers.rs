@@ -71,7 +71,7 @@ fn survive_outage(outage: Duration) {
 }
 
 #[test]
-#[ignore = "short form of the next test; the replacement test covers this case in CI"]
+#[ignore = "short form of the next test; the replacement test covers this case"]
 fn clients_survive_20_s_without_name_servers() {
     survive_outage(Duration::from_secs(20));
 }
