@@ -67,7 +67,7 @@ pub struct Timers {
     pub election_min: Duration,
     /// Longest election timeout, also the follower's lease.
     pub election_max: Duration,
-    /// Probe interval of a leader without a quorum.
+    /// A leader without a quorum is alternately silent and active for this long, so that its followers can elect another.
     pub quorum_loss_probe: Duration,
     /// Backoff schedule for an unreachable member.
     pub backoff: &'static str,

@@ -14,13 +14,13 @@ use futures::{Stream, StreamExt};
 use mq_store::commit_log::{FlushedWatermark, FrameKind};
 use mq_store::{LogOffset, StateStore};
 use openraft::OptionalSend;
-use openraft::entry::RaftEntry;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use tokio::sync::oneshot;
 
 use crate::apply::{Apply, ApplyError, CommittedFrame, RequiredLevel};
 use crate::fatal::FatalCell;
+use crate::log::storage::{LogStorage, missing_entry};
 use crate::membership::feature_level::AppliedLevel;
 use crate::snapshot::pin::{self, Builder, Pinned};
 use crate::types::{
@@ -55,6 +55,7 @@ enum Job {
 pub(crate) struct StateMachine {
     jobs: SyncSender<Job>,
     checkpoints: Option<Arc<StateStore>>,
+    log: LogStorage,
 }
 
 /// The owner's handle, which stops the thread.
@@ -69,6 +70,7 @@ impl ApplyThread {
         group: &str,
         apply: Box<dyn Apply>,
         level: AppliedLevel,
+        log: LogStorage,
         watermark: Arc<dyn FlushedWatermark>,
         fatal: FatalCell,
     ) -> Result<(Self, StateMachine), io::Error> {
@@ -80,7 +82,7 @@ impl ApplyThread {
             std::thread::Builder::new().name(format!("apply-{group}")).spawn(move || worker.run(&queue))?;
         Ok((
             Self { jobs: jobs.clone(), thread: Some(thread), required_level },
-            StateMachine { jobs, checkpoints },
+            StateMachine { jobs, checkpoints, log },
         ))
     }
 
@@ -222,6 +224,7 @@ fn committed_frame(entry: Entry) -> CommittedFrame {
         Location::Local { offset, head_crc } => (offset, head_crc),
         Location::Peer { head_crc } => (LogOffset(0), head_crc),
         Location::New => (LogOffset(0), 0),
+        Location::Unread { .. } => unreachable!("entry {id} is applied without its payload"),
     };
     let blank = CommittedFrame {
         kind: FrameKind::Blank,
@@ -260,9 +263,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let (mut frames, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut read = Vec::new().into_iter();
         while let Some(next) = entries.next().await {
-            let (entry, responder) = next?;
-            debug_assert!(entry.index() < u64::MAX);
+            let (mut entry, responder) = next?;
+            if let Location::Unread { end } = entry.location {
+                let id = entry.log_id;
+                if read.as_slice().is_empty() {
+                    read = self.log.read_repaired(id.index, end).await?.into_iter();
+                }
+                entry =
+                    read.next().filter(|read| read.log_id == id).ok_or_else(|| missing_entry(id.index))?;
+            }
             let frame = committed_frame(entry);
             bytes += frame.body.len();
             frames.push(frame);

@@ -173,13 +173,15 @@ pub(crate) enum Location {
     Peer { head_crc: u32 },
     /// In the local log.
     Local { offset: LogOffset, head_crc: u32 },
+    /// A placeholder that may lack its payload, in a range of the local log that ends before the index `end`.
+    Unread { end: u64 },
 }
 
 impl Location {
     pub(crate) fn head_crc(self) -> Option<u32> {
         match self {
             Self::Peer { head_crc } | Self::Local { head_crc, .. } => Some(head_crc),
-            Self::New => None,
+            Self::New | Self::Unread { .. } => None,
         }
     }
 }

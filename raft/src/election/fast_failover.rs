@@ -17,6 +17,7 @@ use mq_protocol::cluster as wire;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
@@ -161,11 +162,10 @@ async fn request_confirmation(
 }
 
 /// Watches the members of the newest membership for as long as Raft runs.
-pub(crate) async fn watch_members(endpoint: Arc<Endpoint>, raft: Raft) {
-    let mut changes = raft.server_metrics();
+pub(crate) async fn watch_members(endpoint: Arc<Endpoint>, raft: Raft, mut changes: watch::Receiver<()>) {
     let (mut tasks, mut watched) = (JoinSet::new(), BTreeMap::<NodeId, (String, AbortHandle)>::new());
     loop {
-        let server = changes.borrow_watched().clone();
+        let server = raft.server_metrics().borrow_watched().clone();
         let members = server.membership_config.membership();
         let now: BTreeMap<_, _> = members
             .nodes()

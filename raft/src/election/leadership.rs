@@ -19,6 +19,24 @@ use crate::proposer::leader_info;
 use crate::types::Raft;
 use crate::view::Leadership;
 
+/// Signals each change of the vote, the role, the leader or the membership, until Raft stops. openraft's server metrics
+/// also change with every request from the leader.
+pub(crate) async fn signal_changes(raft: Raft, changes: watch::Sender<()>) {
+    let (mut server, mut seen) = (raft.server_metrics(), None);
+    loop {
+        let now = {
+            let now = server.borrow_and_update();
+            Some((now.vote, now.state, now.current_leader, *now.membership_config.log_id()))
+        };
+        if std::mem::replace(&mut seen, now) != now {
+            changes.send_replace(());
+        }
+        if server.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Runs until Raft stops.
 pub(crate) async fn follow(
     raft: Raft,
@@ -27,8 +45,8 @@ pub(crate) async fn follow(
     endpoint: std::sync::Arc<Endpoint>,
     leadership: watch::Sender<Leadership>,
     marker: LossMarker,
+    mut changes: watch::Receiver<()>,
 ) {
-    let mut server = raft.server_metrics();
     let mut data = raft.data_metrics();
     let (mut saved, mut voter_count) = (None, 0);
     let mut served_term = None;
@@ -52,15 +70,15 @@ pub(crate) async fn follow(
         }
         update_members(&raft, &endpoint, &mut saved).await;
         let changed = if settled {
-            server.changed().await
+            changes.changed().await.is_ok()
         } else {
             // Wait for the first entry of this term, or the marker, to be applied.
             tokio::select! {
-                changed = server.changed() => changed,
-                changed = data.changed() => changed,
+                changed = changes.changed() => changed.is_ok(),
+                changed = data.changed() => changed.is_ok(),
             }
         };
-        if changed.is_err() {
+        if !changed {
             leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
             return;
         }
@@ -118,18 +136,17 @@ async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTr
 
 /// Triggers a heartbeat every `interval` while this member leads.
 ///
-/// openraft uses its own heartbeat interval as the response timeout, so with its timer a leader loses its lease on any link
-/// whose round trip exceeds the interval.
-pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
-    let mut server = raft.server_metrics();
+/// Unlike openraft's timer, these ticks are aligned across groups, so an idle process wakes once per interval.
+pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration, mut changes: watch::Receiver<()>) {
+    let server = raft.server_metrics();
     loop {
-        let leads = server.borrow_and_update().state == ServerState::Leader;
+        let leads = server.borrow_watched().state == ServerState::Leader;
         if leads && raft.trigger().heartbeat().await.is_err() {
             return;
         }
         tokio::select! {
             () = ticks::next(interval), if leads => {}
-            changed = server.changed() => if changed.is_err() { return },
+            changed = changes.changed() => if changed.is_err() { return },
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Leadership transfer.
 //!
-//! openraft's transfer cannot be cancelled: the old leader rejects writes until another node wins, or until the transfer
-//! expires and it campaigns itself. So the leader waits for a responsive target that is nearly caught up, blocks proposals until the target has the
-//! whole log, and only then starts the transfer.
+//! openraft's transfer cannot be cancelled: the old leader rejects writes until the next election, which it starts itself
+//! if the transfer expires and it may campaign. So the leader waits for a responsive target that is nearly caught up,
+//! blocks proposals until the target has the whole log, and only then starts the transfer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -78,7 +78,7 @@ async fn stop(inner: &Inner) -> Result<(), StartError> {
     inner.cx.endpoint.take_raft();
     inner.running_tasks.lock().abort_all();
     inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
-    if !stop_raft(inner, &running.raft).await {
+    if !stop_raft(&running.raft).await {
         let error = StartError::Raft(format!("raft did not stop within {STOP_TIMEOUT:?}"));
         inner.cx.raise(&error);
         return Err(error);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mq_store::{CommitLog, GroupMeta, LogIndex, StateStore, StoreError};
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::Inner;
 use crate::apply::{Apply, ApplyDeps};
@@ -153,6 +153,8 @@ fn spawn_tasks(
     marker: LossMarker,
 ) {
     let (clock, endpoint) = (inner.clock.clone(), inner.cx.endpoint.clone());
+    let (signal, changes) = watch::channel(());
+    inner.spawn_running(leadership::signal_changes(raft.clone(), signal));
     inner.spawn_running(leadership::follow(
         raft.clone(),
         me,
@@ -160,6 +162,7 @@ fn spawn_tasks(
         endpoint,
         inner.cx.leadership.clone(),
         marker,
+        changes.clone(),
     ));
     if let Some(checkpoints) = checkpoints {
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
@@ -174,7 +177,11 @@ fn spawn_tasks(
         let (inner, raft) = (inner.clone(), raft.clone());
         async move { repair::run(&inner.cx, Some(raft)).await }
     });
-    inner.spawn_running(leadership::send_heartbeats(raft.clone(), inner.cx.config.timers.heartbeat));
+    inner.spawn_running(leadership::send_heartbeats(
+        raft.clone(),
+        inner.cx.config.timers.heartbeat,
+        changes.clone(),
+    ));
     inner.spawn_running({
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         async move { lost_tail::resolve(&inner.cx, raft, log).await }
@@ -186,7 +193,7 @@ fn spawn_tasks(
         });
     }
     inner.spawn_running(fast_failover::watch(inner.cx.endpoint.clone(), raft.clone()));
-    inner.spawn_running(fast_failover::watch_members(inner.cx.endpoint.clone(), raft.clone()));
+    inner.spawn_running(fast_failover::watch_members(inner.cx.endpoint.clone(), raft.clone(), changes));
 }
 
 /// Handlers and tasks rely on the metrics, which the core publishes before it handles a request.
@@ -287,8 +294,6 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
     let marker = LossMarker { log: log.clone(), commands: state.recovery_marker(), timeout };
     let group = &inner.cx.config.group;
     let level = AppliedLevel::load(&*state, limits.max_feature_level)?;
-    let (apply, machine) = ApplyThread::start(group, state, level, log.watermark(), inner.cx.fatal.clone())
-        .map_err(|e| StartError::Raft(format!("apply thread: {e}")))?;
     let storage = LogStorage::new(
         log.clone(),
         files.clone(),
@@ -298,6 +303,9 @@ fn open(inner: &Inner) -> Result<Opened, StartError> {
         limits,
     );
     storage.restore_clock()?;
+    let (apply, machine) =
+        ApplyThread::start(group, state, level, storage.clone(), log.watermark(), inner.cx.fatal.clone())
+            .map_err(|e| StartError::Raft(format!("apply thread: {e}")))?;
     Ok(Opened { log, storage, apply, machine, marker })
 }
 

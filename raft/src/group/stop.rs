@@ -79,7 +79,7 @@ impl RaftGroup {
         inner.tasks.lock().abort_all();
         inner.running_tasks.lock().abort_all();
         if let Some(running) = running {
-            if !stop_raft(inner, &running.raft).await {
+            if !stop_raft(&running.raft).await {
                 tracing::error!(group = %inner.cx.config.group, "raft did not stop within {STOP_TIMEOUT:?}");
             }
             if let Err(error) = running.apply.lock().await.stop(checkpoint).await {
@@ -97,11 +97,8 @@ impl RaftGroup {
 }
 
 /// Returns whether Raft has stopped within [`STOP_TIMEOUT`].
-pub(super) async fn stop_raft(inner: &Inner, raft: &Raft) -> bool {
-    let raft = raft.clone();
-    // In its own task: if openraft's shutdown is cancelled, every pending and later request panics.
-    let stopped = inner.cx.runtime.spawn(async move { raft.shutdown().await });
-    tokio::time::timeout(STOP_TIMEOUT, stopped).await.is_ok()
+pub(super) async fn stop_raft(raft: &Raft) -> bool {
+    tokio::time::timeout(STOP_TIMEOUT, raft.shutdown()).await.is_ok()
 }
 
 /// Waits for all other references to the state, then closes it. RocksDB writes files while it closes, which
@@ -154,7 +151,7 @@ pub(super) async fn stop_on_fatal(inner: Arc<Inner>) {
     inner.cx.endpoint.close();
     inner.cx.leadership.send_modify(|l| (l.leader, l.me, l.ready) = (None, false, false));
     if let Some(running) = inner.cx.running() {
-        stop_raft(&inner, &running.raft).await;
+        stop_raft(&running.raft).await;
     }
 }
 

@@ -7,6 +7,7 @@
 //!   may start over;
 //! - `committed` is kept in memory only and never reported above the last entry.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
@@ -28,7 +29,7 @@ use crate::fatal::FatalCell;
 use crate::log::corruption::Corruption;
 use crate::log::hot_window::HotWindow;
 use crate::log::vote;
-use crate::types::{Entry, LogId, TypeConfig, Vote, entry_id, log_id};
+use crate::types::{Entry, Location, LogId, Payload, TypeConfig, Vote, entry_id, log_id};
 use crate::witness;
 
 /// Longest wait before a read of a corrupt range is retried.
@@ -55,6 +56,9 @@ struct Shared {
     committed: Mutex<Option<LogId>>,
     joined: Mutex<bool>,
     window: Mutex<HotWindow>,
+    /// The memberships that have been appended but not passed to apply. openraft takes its response to a membership change
+    /// from the entry's placeholder.
+    memberships: Mutex<BTreeMap<LogId, Payload>>,
 }
 
 impl LogStorage {
@@ -74,6 +78,7 @@ impl LogStorage {
             committed: Mutex::new(None),
             joined: Mutex::new(joined),
             window: Mutex::new(HotWindow::new(ring_bytes / 2)),
+            memberships: Mutex::default(),
         };
         Self { log, files, clock, fatal, corruption, read_bytes, is_witness, shared: Arc::new(shared) }
     }
@@ -148,7 +153,7 @@ impl LogStorage {
     }
 
     /// Like [`Self::read`], but waits for a repair. Apply and startup cannot continue without the entries.
-    async fn read_repaired(&self, from: u64, to: u64) -> Result<Vec<Entry>, io::Error> {
+    pub(crate) async fn read_repaired(&self, from: u64, to: u64) -> Result<Vec<Entry>, io::Error> {
         let until = tokio::time::Instant::now() + REPAIR_TIMEOUT;
         let mut entries = self.read(from, to, self.read_bytes).await?;
         let mut corrupt = true;
@@ -190,7 +195,13 @@ impl LogStorage {
     }
 }
 
+pub(crate) fn missing_entry(index: u64) -> io::Error {
+    io::Error::other(format!("entry {index} is not in the log"))
+}
+
 impl RaftLogReader<TypeConfig> for LogStorage {
+    /// Yields placeholders, whose payloads the state machine reads in batches. openraft collects this whole stream before
+    /// it applies any entry, and the range of a replay can exceed the memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -198,21 +209,14 @@ impl RaftLogReader<TypeConfig> for LogStorage {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Read in batches: a long replay must not load the whole log.
-        let (from, to) = self.clip(&range);
-        let batches = futures::stream::try_unfold((self.clone(), from), move |(log, from)| async move {
-            if from >= to {
-                return Ok(None);
-            }
-            let entries = log.read_repaired(from, to).await?;
-            let Some(last) = entries.last() else {
-                return Err(io::Error::other(format!("entry {from} is not in the log")));
-            };
-            let next = last.log_id.index + 1;
-            let batch = futures::stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
-            Ok(Some((batch, (log, next))))
-        });
-        Box::pin(futures::TryStreamExt::try_flatten(batches))
+        let (from, end) = self.clip(&range);
+        let mut memberships: BTreeMap<_, _> =
+            self.shared.memberships.lock().extract_if(.., |id, _| id.index < end).collect();
+        futures::stream::iter((from..end).map(move |index| {
+            let log_id = log_id(self.log.entry_id(LogIndex(index)).ok_or_else(|| missing_entry(index))?);
+            let payload = memberships.remove(&log_id).unwrap_or(Payload::Blank);
+            Ok(Entry { log_id, payload, location: Location::Unread { end } })
+        }))
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
@@ -236,11 +240,7 @@ impl RaftLogReader<TypeConfig> for LogStorage {
 
     /// Returns the last id of each term. The default reads entries, so one old corrupt message could prevent a start.
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
-        let id = |index| {
-            self.log
-                .entry_id(LogIndex(index))
-                .ok_or_else(|| io::Error::other(format!("entry {index} is not in the log")))
-        };
+        let id = |index| self.log.entry_id(LogIndex(index)).ok_or_else(|| missing_entry(index));
         let (mut ids, mut low) = (Vec::new(), range.start().index);
         while low <= range.end().index {
             let (term, mut high) = (id(low)?.term, range.end().index);
@@ -296,7 +296,12 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         I::IntoIter: OptionalSend,
     {
         let encode = if self.is_witness { witness::entry::wrap } else { std::convert::identity };
-        let frames: Vec<_> = entries.into_iter().map(Entry::into_append).map(encode).collect();
+        let entries = entries.into_iter().inspect(|entry| {
+            if let Payload::Membership(_) = entry.payload {
+                self.shared.memberships.lock().insert(entry.log_id, entry.payload.clone());
+            }
+        });
+        let frames: Vec<_> = entries.map(Entry::into_append).map(encode).collect();
         self.persist_joined().await?;
         let times = frames.iter().map(|frame| &frame.entry).rev().find(|e| e.kind == FrameKind::Items);
         let times = times.map(|entry| (entry.id(), entry.store_time, entry.lease_time));

@@ -3,6 +3,7 @@
 
 mod commit_pacing;
 mod in_flight;
+mod revocable;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +17,13 @@ use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_app
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest};
 use openraft::type_config::alias::SnapshotOf;
 use prost::Message;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use self::commit_pacing::pace_commits;
 use self::in_flight::InFlight;
+use self::revocable::revocable;
 use crate::config::{NodeId, Role};
 use crate::election::accepted_loss;
 use crate::endpoint::Endpoint;
@@ -45,7 +47,6 @@ pub(crate) struct Network {
 pub(crate) struct MemberClient {
     endpoint: Arc<Endpoint>,
     target: NodeId,
-    /// The address when the client was created. A newer membership takes precedence.
     address: String,
     to_witness: bool,
     purpose: Purpose,
@@ -114,9 +115,7 @@ impl MemberClient {
     }
 
     fn peer(&self) -> RpcResult<Arc<Peer>> {
-        // openraft keeps the same client when a member's address changes.
-        let now = self.endpoint.local.address_of(self.target);
-        self.endpoint.peers.get(now.as_ref().unwrap_or(&self.address)).map_err(unreachable)
+        self.endpoint.peers.get(&self.address).map_err(unreachable)
     }
 
     fn discard_if_wrong(&self, status: &Status) {
@@ -294,10 +293,10 @@ impl MemberClient {
         let in_flight =
             Arc::new(InFlight::new(self.endpoint.in_flight_to(self.target), peer.unacknowledged.clone()));
         let without_link = link.is_none().then(|| peer.clone());
-        // The connection's task polls the requests. They end with the responses, or it could wait for the window forever.
-        let (is_open, closed) = oneshot::channel::<()>();
-        let outgoing =
-            self.outgoing(input, window.clone(), in_flight.clone(), without_link).take_until(closed);
+        // The connection's task polls the requests, and may be blocked. They must be dropped with the responses, because a
+        // pending read holds openraft's log reader.
+        let (outgoing, guard) =
+            revocable(self.outgoing(input, window.clone(), in_flight.clone(), without_link).boxed());
         let opened = async {
             self.endpoint.faults.wait_for_link(self.target).await;
             Ok(match link {
@@ -311,7 +310,7 @@ impl MemberClient {
             .inspect_err(|status| self.discard_if_wrong(status))
             .map_err(|status| from_status(&status))?;
         let incoming = futures::stream::unfold(Some((responses, Instant::now())), move |state| {
-            let _owned_by_responses = &is_open;
+            let _owned_by_responses = &guard;
             let (window, in_flight) = (window.clone(), in_flight.clone());
             async move {
                 let (mut responses, last_ack) = state?;

@@ -51,11 +51,7 @@ async fn an_abandoned_stream_takes_no_more_requests() {
     assert!(!requests.is_closed());
 
     drop(responses);
-    let deadline = Instant::now() + DEADLINE;
-    while !requests.is_closed() {
-        assert!(Instant::now() < deadline, "the connection still waits for requests");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    assert!(requests.is_closed(), "the connection can still take requests");
     fixture.cluster.stop().await;
 }
 

@@ -135,10 +135,16 @@ impl Builder {
         let level =
             crate::membership::feature_level::AppliedLevel::load(&state, mq_protocol::feature_level::LATEST)
                 .map_err(std::io::Error::other)?;
-        let (thread, adapter) =
-            ApplyThread::start("suite", Box::new(state), level, Arc::new(AlwaysFlushed), fatal.clone())?;
         let clock = GroupClock::new(Arc::new(SystemClock::new()));
-        let storage = LogStorage::new(log, files, clock, fatal, Arc::default(), &Limits::default());
+        let storage = LogStorage::new(log, files, clock, fatal.clone(), Arc::default(), &Limits::default());
+        let (thread, adapter) = ApplyThread::start(
+            "suite",
+            Box::new(state),
+            level,
+            storage.clone(),
+            Arc::new(AlwaysFlushed),
+            fatal,
+        )?;
         let machine = Machine { adapter, applied, newest: Arc::default() };
         Ok((thread, storage, machine))
     }

@@ -19,6 +19,9 @@ pub trait Hook: Send + Sync + std::fmt::Debug + 'static {
         Ok(())
     }
 
+    /// Runs before each read of a file.
+    fn before_read(&self, _bytes: usize) {}
+
     /// Runs before a directory is created.
     fn before_create_dir(&self, _path: &Path) {}
 
@@ -67,6 +70,7 @@ impl File for HookedFile {
         self.file.write_at(parts, offset)
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
+        self.hook.before_read(buf.len());
         self.file.read_at(buf, offset)
     }
     fn sync_data(&self) -> Result<()> {

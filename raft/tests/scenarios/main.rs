@@ -25,6 +25,7 @@ mod membership;
 mod port;
 mod power_cut;
 mod purge;
+mod replay;
 mod restart_in_place;
 mod single_node;
 mod snapshot_faults;

@@ -240,6 +240,32 @@ async fn offer_stays_valid_while_the_receiver_scans_its_files() {
     cluster.stop().await;
 }
 
+#[derive(Debug)]
+struct SlowDirectories;
+
+impl Hook for SlowDirectories {
+    fn before_sync_dir(&self, _path: &Path) -> Result<(), StoreError> {
+        std::thread::sleep(Duration::from_millis(400));
+        Ok(())
+    }
+}
+
+/// The leader loses its lease while the receiver restarts Raft, and openraft then cancels the transfer.
+#[apply(simulated!)]
+async fn a_slow_install_completes_although_the_quorum_needs_the_receiver() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let options = Options { timers: Timers::lan(), ..throttled_options() };
+    let mut cluster = Cluster::started(3, dir.path().to_path_buf(), options).await.expect("three members");
+    let (follower, last) = make_lagging_follower(&mut cluster).await;
+    let (leader, _) = cluster.leader().await;
+    cluster.kill(6 - leader - follower).await;
+    cluster.set_file_system(follower, HookedFs::layer(Arc::new(SlowDirectories)));
+    cluster.start(follower).await.expect("starts on its old directory");
+    wait_caught_up(&cluster, follower, last).await;
+    cluster.propose_anywhere(b"acknowledged by both").await;
+    cluster.stop().await;
+}
+
 /// State files are verified before they are sent, and corruption does not prevent the transfer.
 #[apply(simulated!)]
 async fn leader_with_corrupt_checkpoints_and_lagging_follower_both_recover() {
