@@ -25,7 +25,7 @@ pub struct Skews {
     /// Start and end in history time, and the lead of the majority in ms.
     periods: Vec<(u64, u64, u64)>,
     /// The history time at which a second voter's clock was first wrong, in either direction.
-    pub majority_wrong_at: Option<u64>,
+    pub(crate) majority_wrong_at: Option<u64>,
 }
 
 impl Skews {

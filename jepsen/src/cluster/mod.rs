@@ -101,7 +101,7 @@ pub struct Cluster {
     /// How to connect to the nodes.
     pub connectors: Connectors,
     /// Whether the nodes use TLS and authentication.
-    pub secure: bool,
+    pub(crate) secure: bool,
     admin_environment: AdminEnvironment,
     audit: Audit,
     machines: Option<Machines>,
