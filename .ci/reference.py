@@ -145,7 +145,7 @@ def configuration_page(admin: list[str]) -> list[str]:
         (
             "Every setting of `mqbroker` and `mqnamesrv`. A key `a.b` is `b` under `[a]` in the TOML file, `MQ_A_B` in the\n"
             'environment and `--set a.b=VALUE` on the command line. Durations and sizes also accept strings such as `"30s"` and\n'
-            '`"64MiB"`. See [Server settings](input.md#server-settings) for precedence and [Ports and addresses](../operations/network.md) for examples.'
+            '`"64MiB"`. See [Settings](../operations/settings.md#sources) for precedence and [Ports and addresses](../operations/network.md) for examples.'
         ),
     ]
     for title, (crate, _) in SERVERS.items():
