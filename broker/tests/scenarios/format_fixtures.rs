@@ -118,8 +118,12 @@ async fn read_digests(api: &str, mark: u64) -> Digests {
 
 /// Opens a copy of the fixture, without the listed subdirectories of the broker group, and checks all its state.
 async fn check(level: u32, deleted: &[&str]) {
+    check_archive(level, SERVER, deleted).await;
+}
+
+async fn check_archive(level: u32, name: &str, deleted: &[&str]) {
     let _permit = test_permit().await;
-    let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, SERVER);
+    let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, name);
     let added = [
         (4, REMOTING_KINDS),
         (7, &["settings"]),
@@ -235,6 +239,16 @@ async fn level_8_state_is_preserved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn level_9_state_is_preserved() {
     check(9, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_release_0_1_2_is_preserved() {
+    check_archive(10, "broker-0.1.2", &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queues_and_index_of_release_0_1_2_are_rebuilt_from_the_log() {
+    check_archive(10, "broker-0.1.2", &["consumequeue", "index"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

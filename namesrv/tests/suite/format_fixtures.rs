@@ -126,3 +126,8 @@ async fn level_4_state_is_preserved() {
 async fn level_6_state_is_preserved() {
     check(6).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_release_0_1_2_is_preserved() {
+    check(10).await;
+}

@@ -53,6 +53,8 @@ async fn write_groups(phase: &Phase) {
         phase.put_group(group, Group::default()).await;
         commit_offset(phase, group, "work", 4).await;
     }
+    // The commits above skip messages that were never pulled. This one skips none, which is another command.
+    commit_offset(phase, "pull", "work", 4).await;
     let request = ResetOffsetRequest {
         topic: phase.name("work"),
         subscription_group: phase.name("reset"),
