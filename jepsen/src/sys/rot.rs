@@ -4,16 +4,19 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
+
+/// The length of a log frame's header.
+const FRAME_HEADER_LEN: usize = 72;
 
 /// A file in a Raft group's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// The first log segment.
     OldLog,
-    /// The last log segment.
+    /// The last log segment that is not nearly empty.
     NewLog,
     /// The last entry of the log.
     LogTail,
@@ -51,8 +54,7 @@ impl std::str::FromStr for Part {
 pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<String> {
     let path = file(group, part)?;
     let mut bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
-    let used =
-        bytes.iter().rposition(|byte| *byte != 0).with_context(|| format!("{} is empty", path.display()))?;
+    let used = last_written(&bytes).with_context(|| format!("{} is empty", path.display()))?;
     let at = if part == Part::LogTail { used } else { random.random_range(used / 4..=used / 4 * 3) };
     bytes[at] ^= 1 << random.random_range(0..8);
     let file = File::options().write(true).open(&path).with_context(|| path.display().to_string())?;
@@ -61,10 +63,26 @@ pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result
     Ok(format!("byte {at} of {}", path.display()))
 }
 
+fn last_written(bytes: &[u8]) -> Option<usize> {
+    bytes.iter().rposition(|byte| *byte != 0)
+}
+
+/// Returns the last log segment in which a flip cannot hit the first header. A member repairs other corruption by itself,
+/// but needs an operator if that header of the log's last write batch is corrupt.
+fn newest_segment(group: &Path) -> anyhow::Result<PathBuf> {
+    for path in files(&group.join("commitlog"))?.into_iter().rev() {
+        let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
+        if last_written(&bytes).is_some_and(|used| used / 4 >= FRAME_HEADER_LEN) {
+            return Ok(path);
+        }
+    }
+    bail!("every log segment in {} is nearly empty", group.display())
+}
+
 fn file(group: &Path, part: Part) -> anyhow::Result<PathBuf> {
     match part {
         Part::OldLog => files(&group.join("commitlog"))?.into_iter().next().context("no log"),
-        Part::NewLog | Part::LogTail => files(&group.join("commitlog"))?.pop().context("no log"),
+        Part::NewLog | Part::LogTail => newest_segment(group),
         Part::Vote => Ok(group.join("raft/vote")),
         Part::Meta => Ok(group.join("raft/meta")),
         Part::Queue => longest(files(&group.join("consumequeue"))?),
@@ -145,5 +163,18 @@ mod tests {
         assert!((249..750).contains(&changed[0]) && (now[changed[0]] ^ 7).is_power_of_two(), "{changed:?}");
         assert_eq!(std::fs::read(log.join("000")).expect("file"), bytes);
         assert!(flip(dir.path(), Part::State, &mut stream(1, "rot")).is_err(), "no checkpoint exists");
+    }
+
+    #[test]
+    fn spares_the_first_header_of_a_nearly_empty_segment() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let log = dir.path().join("commitlog");
+        std::fs::create_dir(&log).expect("directory");
+        write_new(&log.join("000"), &[7; 1_000]).expect("file");
+        write_new(&log.join("001"), &[7; 168]).expect("file");
+        for part in [Part::NewLog, Part::LogTail] {
+            let location = flip(dir.path(), part, &mut stream(1, "rot")).expect("flipped");
+            assert!(location.ends_with("000"), "{location}");
+        }
     }
 }
