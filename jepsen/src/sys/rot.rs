@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-/// The length of a log frame's header.
+/// A copy of `mq_store::FRAME_HEADER_LEN`. The fault suite tests the servers from outside and does not link the store.
 const FRAME_HEADER_LEN: usize = 72;
 
 /// A file in a Raft group's data directory.
@@ -51,46 +51,42 @@ impl std::str::FromStr for Part {
 
 /// Flips one bit near the middle of the written data, or at the log's end. Returns a description of the
 /// location.
+///
+/// It spares the first header of the last segment: a member repairs other corruption of its log by itself, but
+/// needs an operator for that.
 pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<String> {
-    let path = file(group, part)?;
-    let mut bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
-    let used = last_written(&bytes).with_context(|| format!("{} is empty", path.display()))?;
-    let at = if part == Part::LogTail { used } else { random.random_range(used / 4..=used / 4 * 3) };
-    bytes[at] ^= 1 << random.random_range(0..8);
-    let file = File::options().write(true).open(&path).with_context(|| path.display().to_string())?;
-    file.write_all_at(&bytes[at..=at], at as u64)?;
-    file.sync_all()?;
-    Ok(format!("byte {at} of {}", path.display()))
-}
-
-fn last_written(bytes: &[u8]) -> Option<usize> {
-    bytes.iter().rposition(|byte| *byte != 0)
-}
-
-/// Returns the last log segment in which a flip cannot hit the first header. A member repairs other corruption by itself,
-/// but needs an operator if that header of the log's last write batch is corrupt.
-fn newest_segment(group: &Path) -> anyhow::Result<PathBuf> {
-    for path in files(&group.join("commitlog"))?.into_iter().rev() {
+    let spared = if matches!(part, Part::NewLog | Part::LogTail) { FRAME_HEADER_LEN } else { 0 };
+    for path in candidates(group, part)? {
         let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
-        if last_written(&bytes).is_some_and(|used| used / 4 >= FRAME_HEADER_LEN) {
-            return Ok(path);
+        let Some(last) = bytes.iter().rposition(|byte| *byte != 0) else { continue };
+        let range = if part == Part::LogTail { last..=last } else { last / 4..=last / 4 * 3 };
+        if *range.start() < spared {
+            continue;
         }
+        let at = if part == Part::LogTail { last } else { random.random_range(range) };
+        let flipped = bytes[at] ^ (1 << random.random_range(0..8));
+        let file = File::options().write(true).open(&path).with_context(|| path.display().to_string())?;
+        file.write_all_at(&[flipped], at as u64)?;
+        file.sync_all()?;
+        return Ok(format!("byte {at} of {}", path.display()));
     }
-    bail!("every log segment in {} is nearly empty", group.display())
+    bail!("{} has too little data to corrupt its {part:?}", group.display())
 }
 
-fn file(group: &Path, part: Part) -> anyhow::Result<PathBuf> {
-    match part {
-        Part::OldLog => files(&group.join("commitlog"))?.into_iter().next().context("no log"),
-        Part::NewLog | Part::LogTail => newest_segment(group),
-        Part::Vote => Ok(group.join("raft/vote")),
-        Part::Meta => Ok(group.join("raft/meta")),
-        Part::Queue => longest(files(&group.join("consumequeue"))?),
+/// Returns the files that can stand for `part`, the preferred one first.
+fn candidates(group: &Path, part: Part) -> anyhow::Result<Vec<PathBuf>> {
+    let log = || files(&group.join("commitlog"));
+    Ok(match part {
+        Part::OldLog => log()?.into_iter().take(1).collect(),
+        Part::NewLog | Part::LogTail => log()?.into_iter().rev().collect(),
+        Part::Vote => vec![group.join("raft/vote")],
+        Part::Meta => vec![group.join("raft/meta")],
+        Part::Queue => vec![longest(files(&group.join("consumequeue"))?)?],
         Part::State => {
             let (_, newest) = checkpoints(group)?.pop().context("no checkpoint of the state yet")?;
-            longest(files(&newest)?)
+            vec![longest(files(&newest)?)?]
         }
-    }
+    })
 }
 
 /// Returns the number of log segments.
@@ -171,10 +167,16 @@ mod tests {
         let log = dir.path().join("commitlog");
         std::fs::create_dir(&log).expect("directory");
         write_new(&log.join("000"), &[7; 1_000]).expect("file");
-        write_new(&log.join("001"), &[7; 168]).expect("file");
-        for part in [Part::NewLog, Part::LogTail] {
+        for (length, part, segment) in [
+            (FRAME_HEADER_LEN, Part::LogTail, "000"),
+            (FRAME_HEADER_LEN + 1, Part::LogTail, "001"),
+            (4 * FRAME_HEADER_LEN, Part::NewLog, "000"),
+            (4 * FRAME_HEADER_LEN + 1, Part::NewLog, "001"),
+        ] {
+            write_new(&log.join("001"), &vec![7; length]).expect("file");
             let location = flip(dir.path(), part, &mut stream(1, "rot")).expect("flipped");
-            assert!(location.ends_with("000"), "{location}");
+            assert!(location.ends_with(segment), "{part:?} with {length} bytes: {location}");
+            std::fs::remove_file(log.join("001")).expect("removed");
         }
     }
 }
