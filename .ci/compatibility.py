@@ -3,6 +3,7 @@
 import argparse
 import fcntl
 import hashlib
+import json
 import os
 import re
 import subprocess
@@ -115,8 +116,24 @@ def additions(baseline: Path, current: Path) -> set[str]:
     return {f"added: {without_location(item)}" for item in removals if not re.search(GENERATED_FILE, item)}
 
 
+def crate_changes(crate: str, baseline: Path, current: Path, checker: str) -> set[str]:
+    """Returns a crate's breaking changes and, except for the client, its additions. Reuses the last result for equal inputs."""
+    inputs = b"".join(path.read_bytes() for path in (Path(__file__), baseline, current))
+    digest = hashlib.sha256(checker.encode() + inputs).hexdigest()
+    saved = baseline.with_suffix(".result")
+    if saved.exists() and (last := json.loads(saved.read_text()))["digest"] == digest:
+        return set(last["changes"])
+    changes = breaking_changes(baseline, current) | (set() if crate == CLIENT else additions(baseline, current))
+    staged = saved.with_suffix(".staged")
+    staged.write_text(json.dumps({"digest": digest, "changes": sorted(changes)}))
+    staged.replace(saved)
+    return changes
+
+
 def api_changes(crates: list[str]) -> Iterator[tuple[str, set[str]]]:
-    """Yields each crate with its breaking changes and, except for the client, its additions."""
+    """Yields each crate with its changes."""
+    checker = run("cargo", "semver-checks", "--version")
+    print(checker, end="")
     cache = Path(os.environ["CARGO_TARGET_DIR"]).resolve() / "compatibility"
     cache.mkdir(parents=True, exist_ok=True)
     generator = hashlib.sha256((run("rustdoc", "--version") + JSON_FLAGS).encode()).hexdigest()[:12]
@@ -127,8 +144,7 @@ def api_changes(crates: list[str]) -> Iterator[tuple[str, set[str]]]:
             for crate, output in rustdoc_json(extract_baseline(cache), crates, cache).items():
                 output.rename(baselines[crate])
         for crate, output in rustdoc_json(ROOT, crates, cache).items():
-            added = set() if crate == CLIENT else additions(baselines[crate], output)
-            yield crate, breaking_changes(baselines[crate], output) | added
+            yield crate, crate_changes(crate, baselines[crate], output, checker)
 
 
 def annotations(entry: str, label: str) -> list[str]:
@@ -211,7 +227,6 @@ def main() -> int:
     if args.check == "api":
         if unknown := set(args.crates) - set(crates):
             parser.error(f"no crate {', '.join(sorted(unknown))} in {BASELINE_VERSION}; available: {' '.join(crates)}")
-        print(run("cargo", "semver-checks", "--version"), end="")
         results = api_changes(args.crates or crates)
     else:
         results = ((page, reference_changes(page)) for page in PAGES)
