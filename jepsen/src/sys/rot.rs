@@ -16,9 +16,9 @@ const FRAME_HEADER_LEN: usize = 72;
 pub enum Part {
     /// The first log segment.
     OldLog,
-    /// The last log segment that is not nearly empty.
+    /// The last log segment that holds more than a header.
     NewLog,
-    /// The last entry of the log.
+    /// The last written byte of that segment.
     LogTail,
     /// The vote.
     Vote,
@@ -52,18 +52,18 @@ impl std::str::FromStr for Part {
 /// Flips one bit near the middle of the written data, or at the log's end. Returns a description of the
 /// location.
 ///
-/// It spares the first header of the last segment: a member repairs other corruption of its log by itself, but
-/// needs an operator for that.
+/// It spares the first header of a log segment, because a member can need an operator if that header is corrupt in
+/// its last segment. A member repairs other corruption of its log by itself.
 pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<String> {
-    let spared = if matches!(part, Part::NewLog | Part::LogTail) { FRAME_HEADER_LEN } else { 0 };
+    let spared =
+        if matches!(part, Part::OldLog | Part::NewLog | Part::LogTail) { FRAME_HEADER_LEN } else { 0 };
     for path in candidates(group, part)? {
         let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
-        let Some(last) = bytes.iter().rposition(|byte| *byte != 0) else { continue };
-        let range = if part == Part::LogTail { last..=last } else { last / 4..=last / 4 * 3 };
-        if *range.start() < spared {
+        let Some(last) = bytes.iter().rposition(|byte| *byte != 0).filter(|last| *last >= spared) else {
             continue;
-        }
-        let at = if part == Part::LogTail { last } else { random.random_range(range) };
+        };
+        let middle = (last / 4).max(spared)..=(last / 4 * 3).max(spared);
+        let at = if part == Part::LogTail { last } else { random.random_range(middle) };
         let flipped = bytes[at] ^ (1 << random.random_range(0..8));
         let file = File::options().write(true).open(&path).with_context(|| path.display().to_string())?;
         file.write_all_at(&[flipped], at as u64)?;
@@ -162,21 +162,23 @@ mod tests {
     }
 
     #[test]
-    fn spares_the_first_header_of_a_nearly_empty_segment() {
+    fn spares_the_first_header_of_a_segment() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let log = dir.path().join("commitlog");
         std::fs::create_dir(&log).expect("directory");
-        write_new(&log.join("000"), &[7; 1_000]).expect("file");
-        for (length, part, segment) in [
-            (FRAME_HEADER_LEN, Part::LogTail, "000"),
-            (FRAME_HEADER_LEN + 1, Part::LogTail, "001"),
-            (4 * FRAME_HEADER_LEN, Part::NewLog, "000"),
-            (4 * FRAME_HEADER_LEN + 1, Part::NewLog, "001"),
-        ] {
-            write_new(&log.join("001"), &vec![7; length]).expect("file");
-            let location = flip(dir.path(), part, &mut stream(1, "rot")).expect("flipped");
-            assert!(location.ends_with(segment), "{part:?} with {length} bytes: {location}");
-            std::fs::remove_file(log.join("001")).expect("removed");
+        let random = &mut stream(1, "rot");
+        write_new(&log.join("000"), &[7; FRAME_HEADER_LEN + 30]).expect("file");
+        write_new(&log.join("001"), &[7; FRAME_HEADER_LEN]).expect("file");
+        for part in [Part::OldLog, Part::NewLog, Part::LogTail].repeat(5) {
+            let location = flip(dir.path(), part, random).expect("flipped");
+            assert!(location.ends_with("000"), "{part:?}: {location}");
+            let header = &std::fs::read(log.join("000")).expect("file")[..FRAME_HEADER_LEN];
+            assert_eq!(header, [7; FRAME_HEADER_LEN], "{part:?}: {location}");
+        }
+        write_new(&log.join("002"), &[7; FRAME_HEADER_LEN + 1]).expect("file");
+        for part in [Part::NewLog, Part::LogTail] {
+            let location = flip(dir.path(), part, random).expect("flipped");
+            assert!(location.ends_with("002"), "{part:?}: {location}");
         }
     }
 }
