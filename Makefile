@@ -79,7 +79,7 @@ test-all:
 	@bash .ci/stages $(or $(STAGES),all)
 
 check:
-	@bash .ci/stages fmt lint clippy doc doctest unit
+	@bash .ci/stages fmt lint clippy doc doctest crates unit
 
 fix: setup-build
 	cargo fmt --all
