@@ -269,8 +269,8 @@ pub struct LimitsSection {
     pub invisible_ms_min: u64,
     /// Maximum invisible duration in milliseconds. Default 12 h; range 1 s to 7 days.
     pub invisible_ms_max: u64,
-    /// Maximum bytes of sends awaiting commit, per broker group. Sends are rejected as busy above this limit,
-    /// or above about one second of the group's throughput. Default 64 MiB; range 1 MiB to 4 GiB, and at
+    /// Maximum bytes of sends awaiting commit, per broker group. Above it, the sends of the topic and user with the
+    /// longest queue are rejected as busy. Default 64 MiB; range 1 MiB to 4 GiB, and at
     /// least twice `limits.body_bytes_max`.
     pub in_flight_bytes_max: u64,
     /// Maximum bytes of log not yet flushed to disk, per broker group. Above it requests are rejected as
@@ -292,16 +292,22 @@ pub struct LimitsSection {
     /// rest; the broker does not start if too few remain. Default 0 (the system's limit); otherwise at least
     /// 512.
     pub open_files_max: u64,
-    /// Maximum number of long-polling receives per process. Default 20,000; range 1 to 1,000,000.
+    /// Maximum number of waiting receives and pulls per process. A consumer group holds at most as many as remain free.
+    /// Default 500,000; range 1 to 1,000,000.
     pub waiting_receives_max: u32,
-    /// Maximum bytes of receive and pull responses that clients have not read yet, per process. Above it
-    /// further receives and pulls are rejected. Default 256 MiB; range 32 MiB to 64 GiB.
+    /// Maximum bytes of receive and pull responses that clients have not read yet, per process. A consumer
+    /// group gets no further messages while it has as many as remain free. Default 256 MiB; range 32 MiB to 64 GiB.
     pub unread_bytes_max: u64,
     /// Maximum number of client connections, over gRPC and remoting together. The API port accepts a quarter as
     /// many gRPC connections, but at least 16. Default 10,000; range 1 to 1,000,000.
     pub connections_max: u32,
-    /// Maximum number of clients tracked in memory. Default 20,000; range 1 to 1,000,000.
+    /// Maximum number of clients tracked in memory. A remoting client counts once per consumer group. Default 200,000;
+    /// range 1 to 1,000,000.
     pub clients_max: u32,
+    /// Maximum number of topics, and of consumer groups, that have metric series of their own. The others are summed under
+    /// the name `%OTHER%`. The lag gauges keep this many subscriptions, those with the most lag. Default 1,000,000;
+    /// range 0 to 1,000,000.
+    pub metric_names_max: u32,
     /// Maximum time a request waits for a leader before it fails with a retryable error, in milliseconds.
     /// Default 1,800; range 0 to 10,000.
     pub leader_wait_ms_max: u64,
@@ -369,10 +375,11 @@ impl Default for LimitsSection {
             queue_files_max: 256,
             segment_files_max: 256,
             open_files_max: 0,
-            waiting_receives_max: 20_000,
+            waiting_receives_max: 500_000,
             unread_bytes_max: 256 << 20,
             connections_max: 10_000,
-            clients_max: 20_000,
+            clients_max: 200_000,
+            metric_names_max: 1_000_000,
             leader_wait_ms_max: 1_800,
             commit_wait_ms_max: 1_900,
             delay_ms_max: 40 * 86_400_000,

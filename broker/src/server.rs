@@ -364,6 +364,8 @@ impl Services {
     fn spawn_routing_tasks(&self) {
         let (BrokerService { tasks, .. }, cluster) = (&*self.service, &self.cluster);
         tasks.spawn("routes", OnError::StopProcess, Arc::clone(&cluster.routes).run(tasks.token()));
+        let run = Arc::clone(&cluster.quotas).run(Arc::clone(&cluster.name_servers), tasks.token());
+        tasks.spawn("quotas", OnError::StopProcess, run);
         let (groups, routes) = (Arc::clone(&cluster.groups), Arc::clone(&cluster.routes));
         let run = name_server_discovery::run(groups, routes, Arc::clone(&cluster.forwarder), tasks.token());
         tasks.spawn("name server discovery", OnError::StopProcess, run);
@@ -389,9 +391,9 @@ impl Services {
         tasks.spawn("backlog metrics", OnError::StopProcess, run);
         let (service, cluster, stop) = (Arc::clone(&self.service), Arc::clone(cluster), tasks.token());
         tasks.spawn("metrics", OnError::StopProcess, async move {
-            let BrokerService { clients, metrics, .. } = &*service;
+            let metrics = &service.metrics;
             while ticks::until_stopped(METRICS_REFRESH_INTERVAL, &stop).await {
-                metrics.refresh(&cluster.groups, clients);
+                metrics.refresh_groups(&cluster.groups);
                 metrics.health.refresh(&cluster.groups, &cluster.routes);
             }
         });

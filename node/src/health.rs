@@ -1,5 +1,6 @@
 //! Turns the health checks of a server into probes and metrics.
 
+mod limits;
 mod tasks;
 
 use std::collections::HashMap;
@@ -20,6 +21,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use tower::ServiceExt as _;
 
+pub use self::limits::Limit;
 pub use self::tasks::{NODE_TASKS, Task, TaskHealth};
 use crate::process_metrics::ProcessMetrics;
 use crate::rejections::REJECTIONS;
@@ -33,6 +35,7 @@ pub fn of_node(tls: &Tls, full_disk: Option<String>) -> Vec<Finding> {
     disk.into_iter()
         .chain(tls.findings())
         .chain(REJECTIONS.finding())
+        .chain(limits::findings())
         .chain(NODE_TASKS.findings(None))
         .collect()
 }
@@ -64,6 +67,7 @@ pub fn register_metrics(
 ) {
     registry.register_collector(Box::new(Checks(Box::new(findings))));
     registry.register_collector(Box::new(ProcessMetrics));
+    registry.register_collector(Box::new(limits::Counters));
     REJECTIONS.register(registry);
 }
 

@@ -27,6 +27,7 @@ pub enum Check {
     CertificateFiles,
     CertificateNames,
     Connections,
+    Limits,
     Cleaning,
     OrderedConsumers,
     Tasks,
@@ -35,7 +36,7 @@ pub enum Check {
 
 impl Check {
     /// Every check, with its label in the metrics.
-    pub const ALL: [(Self, &str); 18] = [
+    pub const ALL: [(Self, &str); 19] = [
         (Self::Serving, "serving"),
         (Self::Peers, "peers"),
         (Self::NameServers, "name_servers"),
@@ -50,6 +51,7 @@ impl Check {
         (Self::CertificateFiles, "certificate_files"),
         (Self::CertificateNames, "certificate_names"),
         (Self::Connections, "connections"),
+        (Self::Limits, "limits"),
         (Self::Cleaning, "cleaning"),
         (Self::OrderedConsumers, "ordered_consumers"),
         (Self::Tasks, "tasks"),
@@ -69,6 +71,7 @@ impl Check {
                 | Self::CertificateFiles
                 | Self::CertificateNames
                 | Self::Connections
+                | Self::Limits
                 | Self::Cleaning
                 | Self::OrderedConsumers
                 | Self::AuxiliaryTasks

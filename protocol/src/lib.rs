@@ -28,6 +28,8 @@ pub mod placement;
 pub mod plan;
 #[doc(hidden)]
 pub mod predefined;
+#[doc(hidden)]
+pub mod quota;
 pub mod shape;
 pub mod signature;
 pub mod sql;

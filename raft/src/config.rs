@@ -162,14 +162,13 @@ pub enum TimerProfile {
 /// Limits on a group's memory use and batch sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes proposed and not yet applied. Above this, or above about one second of throughput, `propose`
-    /// returns `Busy`. Default 64 MiB.
+    /// Bytes proposed and not yet applied. Above this, proposals of the longest queue get `Busy`. Default 64 MiB.
     pub uncommitted_bytes: usize,
     /// Bytes appended locally and not yet flushed. Above this, `propose` returns `Busy`. Default 32 MiB.
     pub unflushed_bytes: u64,
     /// Committed entries that may wait for apply. Above this, `propose` returns `Busy`. Default 256.
     pub apply_lag: u64,
-    /// Proposals that may be queued. Default 16,384.
+    /// Proposals that may be queued. Above this, the same happens. Default 16,384.
     pub waiting_calls: usize,
     /// A batch of this size is proposed even while two frames are in flight. Default 256 KiB.
     pub batch_bytes: usize,

@@ -11,7 +11,7 @@ use mq_store::fs::FileSystem;
 use mq_store::{CommitLog, GroupFiles, StateStore, StoreError};
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::apply::RequiredLevel;
 use crate::config::{GroupConfig, MemberConfig, NodeId, Role};
@@ -19,7 +19,7 @@ use crate::endpoint::Endpoint;
 use crate::error::StartError;
 use crate::fatal::FatalCell;
 use crate::network::local::KnownMember;
-use crate::proposer::ProposalRequest;
+use crate::proposer::Pending;
 use crate::snapshot::progress::Transfers;
 use crate::state_machine::ApplyThread;
 use crate::types::Raft;
@@ -67,7 +67,7 @@ pub(crate) struct Peer {
 pub(crate) struct Running {
     pub raft: Raft,
     pub log: CommitLog,
-    pub requests: mpsc::Sender<ProposalRequest>,
+    pub pending: Arc<Pending>,
     pub apply: tokio::sync::Mutex<ApplyThread>,
     pub body_limit: usize,
     /// For closing the state at shutdown, when the endpoint may already have dropped it.

@@ -34,7 +34,6 @@ mod status;
 #[cfg(feature = "testkit")]
 pub mod testkit;
 mod types;
-mod uncommitted;
 mod view;
 mod witness;
 

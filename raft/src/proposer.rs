@@ -3,34 +3,39 @@
 //! With no frame in flight, queued requests are proposed immediately. Otherwise they accumulate until the batch is
 //! full or the frame completes. An idle group thus responds after one round trip, and a busy one writes few, large
 //! frames: a frame costs far more CPU time than a message. If a commit is slow, a second frame follows without
-//! waiting for it. Once the in-flight byte limit is reached, full batches wait too, because queued requests can
-//! still be rejected. A frame is proposed only in the term that its requests were made for.
+//! waiting for it. Once the window is full, full batches wait too, because queued requests can still be overtaken
+//! or rejected. A frame is proposed only in the term that its requests were made for.
 //!
 //! When the CPUs are the limit, more frames only make each slower. A second frame then follows much later, and the next
 //! one briefly waits for the clients of the last.
 
-use std::collections::VecDeque;
+mod queue;
+mod window;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mq_store::commit_log::FrameKind;
-use mq_store::item::{BodyBuilder, EncodedItem};
+use mq_store::item::BodyBuilder;
 use mq_store::{CommitLog, EntryId, Term};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::raft::ClientWriteResult;
-use tokio::sync::{Notify, mpsc, oneshot};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
 
+use self::queue::FairQueue;
+pub(crate) use self::queue::{Claim, ProposalRequest, Source};
+use self::window::{Flight, Window};
 use crate::clock::GroupClock;
 use crate::config::{Limits, NodeId, Role};
 use crate::cpu_pressure;
 use crate::error::{Lost, ProposeError};
 use crate::linger::Linger;
 use crate::types::{FrameResponder, FrameResponse, Node, Proposal, Raft, TypeConfig, entry_id};
-use crate::uncommitted::{Admitted, Uncommitted};
 use crate::view::LeaderInfo;
 use crate::witness::pacing::Pacing;
 
@@ -49,39 +54,75 @@ pub struct Proposed {
 
 type Outcome = Result<Proposed, ProposeError>;
 
-pub(crate) struct ProposalRequest {
-    pub term: Term,
-    pub items: Vec<EncodedItem>,
-    pub bytes: usize,
-    /// Flags that the frame must have.
-    pub flags: u8,
-    pub admitted: Admitted,
-    pub response: oneshot::Sender<Outcome>,
-    pub claim: Claim,
-}
-
-/// Ensures that a request is either batched or withdrawn, never both.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Claim(Arc<AtomicBool>);
-
-impl Claim {
-    /// Returns true for the first caller only.
-    pub(crate) fn take(&self) -> bool {
-        !self.0.swap(true, Ordering::AcqRel)
-    }
-}
-
-/// Frames that are proposed and not yet complete.
-#[derive(Debug, Default)]
-struct InFlightFrames {
-    frames: AtomicUsize,
-    bytes: AtomicU64,
+/// The proposals of one Raft instance that are not complete yet.
+pub(crate) struct Pending {
+    limits: Limits,
+    state: Mutex<State>,
+    arrived: Notify,
     completed: Notify,
 }
 
-impl InFlightFrames {
-    fn has_capacity(&self, uncommitted: &Uncommitted) -> bool {
-        self.bytes.load(Ordering::Acquire) < uncommitted.in_flight_limit()
+struct State {
+    queue: FairQueue,
+    window: Window,
+    /// When a quorum last acknowledged a proposal.
+    acknowledged: Option<Instant>,
+    /// The proposer has stopped.
+    is_closed: bool,
+}
+
+impl State {
+    /// Returns the limits of the next batch, which is smaller on slow disks.
+    fn batch_limits(&self, limits: &Limits) -> Limits {
+        Limits { batch_bytes: limits.batch_bytes.min(self.window.frame_bytes()), ..limits.clone() }
+    }
+
+    fn is_full(&self, limits: &Limits) -> bool {
+        self.queue.is_full(&self.batch_limits(limits))
+    }
+}
+
+impl Pending {
+    pub(crate) fn new(limits: Limits) -> Arc<Self> {
+        let (queue, window) = (FairQueue::default(), Window::new(limits.uncommitted_bytes as u64));
+        let state = Mutex::new(State { queue, window, acknowledged: None, is_closed: false });
+        Arc::new(Self { limits, state, arrived: Notify::new(), completed: Notify::new() })
+    }
+
+    /// Queues a request. Its response channel reports a rejection, which may also follow later.
+    pub(crate) fn push(&self, source: Source, request: ProposalRequest) -> Result<(), ProposeError> {
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return Err(ProposeError::Stopped);
+        }
+        let in_flight = state.window.bytes;
+        state.queue.push(source, request, in_flight, &self.limits);
+        drop(state);
+        self.arrived.notify_one();
+        Ok(())
+    }
+
+    /// Returns the bytes that are queued or in flight.
+    pub(crate) fn bytes(&self) -> u64 {
+        let state = self.state.lock();
+        state.queue.bytes as u64 + state.window.bytes
+    }
+
+    /// Returns whether a quorum acknowledged a proposal within the last `time`.
+    pub(crate) fn acknowledged_within(&self, time: Duration) -> bool {
+        self.state.lock().acknowledged.is_some_and(|at| at.elapsed() < time)
+    }
+
+    fn is_full(&self) -> bool {
+        self.state.lock().is_full(&self.limits)
+    }
+
+    fn complete(&self, flight: &Flight, is_acknowledged: bool) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.window.end(flight, now);
+        state.acknowledged = is_acknowledged.then_some(now).or(state.acknowledged);
+        drop(state);
+        self.completed.notify_one();
     }
 }
 
@@ -98,8 +139,7 @@ pub(crate) struct Proposer {
     pub raft: Raft,
     pub log: CommitLog,
     pub clock: GroupClock,
-    pub limits: Limits,
-    pub uncommitted: Arc<Uncommitted>,
+    pub pending: Arc<Pending>,
     pub linger: Arc<Linger>,
     /// Whether the CPUs were the limit for the last frame.
     pub cpu_bound: Arc<AtomicBool>,
@@ -111,97 +151,88 @@ pub(crate) struct Proposer {
     pub max_delay: Duration,
 }
 
+impl Drop for Proposer {
+    fn drop(&mut self) {
+        let mut state = self.pending.state.lock();
+        (state.queue, state.is_closed) = (FairQueue::default(), true);
+    }
+}
+
 impl Proposer {
-    /// Runs until all senders of `requests` are gone.
-    pub(crate) async fn run(self, mut requests: mpsc::Receiver<ProposalRequest>) {
-        let in_flight = Arc::new(InFlightFrames::default());
-        let mut queue = BatchQueue::default();
+    /// Runs until it is aborted.
+    pub(crate) async fn run(self) {
+        let pending = &self.pending;
         let mut pacing = Pacing::new(self.lease);
         loop {
-            if queue.requests.is_empty() {
-                match requests.recv().await {
-                    Some(request) => queue.push(request),
-                    None => return,
-                }
+            while pending.state.lock().queue.requests == 0 {
+                pending.arrived.notified().await;
             }
             pacing.wait(&self.raft, &self.log).await;
             let under_pressure = cpu_pressure::is_high();
             self.cpu_bound.store(under_pressure, Ordering::Relaxed);
-            let pipeline_after = if under_pressure { PIPELINE_AFTER_UNDER_PRESSURE } else { PIPELINE_AFTER };
-            self.fill_batch(&mut queue, &mut requests, &in_flight, pipeline_after).await;
-            if under_pressure && !queue.is_full(&self.limits) {
+            self.fill_batch(if under_pressure { PIPELINE_AFTER_UNDER_PRESSURE } else { PIPELINE_AFTER })
+                .await;
+            if under_pressure && !pending.is_full() {
                 self.linger.wait().await;
-                queue.fill(&mut requests, &self.limits);
             }
-            if let Some(batch) = queue.take(&self.limits, self.body_limit) {
-                self.propose(batch, &in_flight).await;
-            }
+            self.propose().await;
         }
     }
 
-    async fn fill_batch(
-        &self,
-        queue: &mut BatchQueue,
-        requests: &mut mpsc::Receiver<ProposalRequest>,
-        in_flight: &InFlightFrames,
-        pipeline_after: Duration,
-    ) {
+    /// Waits until the next frame is due.
+    async fn fill_batch(&self, pipeline_after: Duration) {
         let max_delay = tokio::time::sleep(self.max_delay);
         let pipeline_after = tokio::time::sleep(pipeline_after);
         tokio::pin!(max_delay, pipeline_after);
-        let mut depth = 1;
+        let (pending, mut depth) = (&self.pending, 1);
         loop {
-            queue.fill(requests, &self.limits);
-            if self.should_flush(queue, in_flight, depth) {
-                return;
-            }
-            let may_fill = depth == PIPELINE_DEPTH || queue.bytes >= LARGE_BATCH_BYTES;
-            tokio::select! {
-                request = requests.recv(), if may_fill && !queue.is_full(&self.limits) => match request {
-                    Some(request) => queue.push(request),
-                    None => return,
-                },
-                () = &mut pipeline_after, if depth < PIPELINE_DEPTH => depth = PIPELINE_DEPTH,
-                () = in_flight.completed.notified() => {}
-                // Keep waiting for slow disks. Without a quorum, let Raft reject the batch.
-                () = &mut max_delay => if in_flight.has_capacity(&self.uncommitted) || !has_quorum(&self.raft, self.lease) {
+            let may_fill = {
+                let state @ State { queue, window, .. } = &*pending.state.lock();
+                let is_full = state.is_full(&pending.limits);
+                if window.frames == 0 || (window.frames < depth || is_full) && window.has_room() {
                     return;
-                } else {
+                }
+                !is_full && (depth == PIPELINE_DEPTH || queue.bytes >= LARGE_BATCH_BYTES)
+            };
+            tokio::select! {
+                () = pending.arrived.notified(), if may_fill => {}
+                () = &mut pipeline_after, if depth < PIPELINE_DEPTH => depth = PIPELINE_DEPTH,
+                () = pending.completed.notified() => {}
+                // Keep waiting for slow disks. Without a quorum, let Raft reject the batch.
+                () = &mut max_delay => {
+                    let has_room = pending.state.lock().window.has_room();
+                    if has_room || !has_quorum(&self.raft, self.lease) {
+                        return;
+                    }
                     max_delay.as_mut().reset(tokio::time::Instant::now() + self.max_delay);
-                },
+                }
             }
         }
     }
 
-    fn should_flush(&self, queue: &BatchQueue, in_flight: &InFlightFrames, depth: usize) -> bool {
-        let frames = in_flight.frames.load(Ordering::Acquire);
-        frames == 0
-            || (frames < depth || queue.is_full(&self.limits)) && in_flight.has_capacity(&self.uncommitted)
-    }
-
-    async fn propose(&self, batch: Vec<ProposalRequest>, in_flight: &Arc<InFlightFrames>) {
-        let Some(term) = batch.first().map(|request| request.term) else { return };
-        let mut builder = BodyBuilder::with_capacity(batch.iter().map(|request| request.bytes).sum());
+    async fn propose(&self) {
+        let (batch, term, bytes, flight) = {
+            let mut state = self.pending.state.lock();
+            let limits = state.batch_limits(&self.pending.limits);
+            let batch = state.queue.take(&limits, self.body_limit);
+            let Some(term) = batch.first().map(|request| request.term) else { return };
+            let bytes: usize = batch.iter().map(|request| request.bytes).sum();
+            (batch, term, bytes, state.window.begin(bytes as u64, Instant::now()))
+        };
+        let mut builder = BodyBuilder::with_capacity(bytes);
         let flags = batch.iter().fold(0, |flags, request| flags | request.flags);
         let mut waiters = Vec::with_capacity(batch.len());
-        for request in batch {
-            let ProposalRequest { term: _, items, bytes: _, flags: _, admitted, response, claim: _ } =
-                request;
+        for ProposalRequest { items, response, .. } in batch {
             for item in &items {
                 builder.push(item);
             }
-            waiters.push(Waiter { items: items.len(), response, admitted });
+            waiters.push(Waiter { items: items.len(), response });
         }
         let proposal = Proposal { flags, ..items_proposal(builder, &self.clock, term) };
-        let bytes = proposal.body.len() as u64;
-        in_flight.frames.fetch_add(1, Ordering::AcqRel);
-        in_flight.bytes.fetch_add(bytes, Ordering::AcqRel);
-        let (completion, linger) = (in_flight.clone(), self.linger.clone());
+        let (pending, linger) = (self.pending.clone(), self.linger.clone());
         let responder = FrameResponder::new(move |outcome| {
             linger.completed(waiters.len());
-            completion.bytes.fetch_sub(bytes, Ordering::AcqRel);
-            completion.frames.fetch_sub(1, Ordering::AcqRel);
-            completion.completed.notify_one();
+            pending.complete(&flight, matches!(outcome, Some(Ok(_))));
             fan_out(waiters, outcome);
         });
         // If Raft has stopped, it drops the responder, which reports an unknown outcome.
@@ -234,7 +265,6 @@ pub(crate) fn has_quorum(raft: &Raft, lease: Duration) -> bool {
 struct Waiter {
     items: usize,
     response: oneshot::Sender<Outcome>,
-    admitted: Admitted,
 }
 
 fn fan_out(waiters: Vec<Waiter>, outcome: Option<ClientWriteResult<TypeConfig>>) {
@@ -248,9 +278,8 @@ fn fan_out(waiters: Vec<Waiter>, outcome: Option<ClientWriteResult<TypeConfig>>)
     };
     let FrameResponse { store_time, lease_time, items } = response;
     let mut items = items.into_iter();
-    for Waiter { items: count, response, admitted } in waiters {
+    for Waiter { items: count, response } in waiters {
         let results: Vec<_> = items.by_ref().take(count).collect();
-        admitted.acknowledged();
         // The caller may have timed out.
         drop(response.send(Ok(Proposed { id, store_time, lease_time, results })));
     }
@@ -283,104 +312,4 @@ fn map_write_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
 pub(crate) fn leader_info(id: NodeId, node: &Node) -> Option<LeaderInfo> {
     let Node { node, api_address, client_address, role, .. } = node.clone();
     (role != Role::Witness).then_some(LeaderInfo { id, node, api_address, client_address })
-}
-
-/// Requests that are not in a frame yet.
-#[derive(Default)]
-struct BatchQueue {
-    requests: VecDeque<ProposalRequest>,
-    bytes: usize,
-    items: usize,
-}
-
-impl BatchQueue {
-    fn push(&mut self, request: ProposalRequest) {
-        self.bytes += request.bytes;
-        self.items += request.items.len();
-        self.requests.push_back(request);
-    }
-
-    /// Adds the requests that have arrived, until the batch is full.
-    fn fill(&mut self, requests: &mut mpsc::Receiver<ProposalRequest>, limits: &Limits) {
-        while !self.is_full(limits)
-            && let Ok(request) = requests.try_recv()
-        {
-            self.push(request);
-        }
-    }
-
-    fn pop(&mut self) -> Option<ProposalRequest> {
-        let request = self.requests.pop_front()?;
-        self.bytes -= request.bytes;
-        self.items -= request.items.len();
-        Some(request)
-    }
-
-    fn is_full(&self, limits: &Limits) -> bool {
-        self.bytes >= limits.batch_bytes || self.items >= limits.batch_items as usize
-    }
-
-    /// Takes the next batch: consecutive requests of one term up to the batch limits, at least one. Skips
-    /// withdrawn requests.
-    fn take(&mut self, limits: &Limits, body_limit: usize) -> Option<Vec<ProposalRequest>> {
-        let (mut batch, mut bytes, mut items) = (Vec::<ProposalRequest>::new(), 0, 0);
-        while let Some(next) = self.requests.front() {
-            let first = batch.first();
-            let fits = bytes + next.bytes <= body_limit && first.is_none_or(|f| f.term == next.term);
-            let full = bytes >= limits.batch_bytes || items >= limits.batch_items as usize;
-            if first.is_some() && (!fits || full) {
-                break;
-            }
-            let Some(request) = self.pop() else { break };
-            if !request.claim.take() {
-                continue;
-            }
-            bytes += request.bytes;
-            items += request.items.len();
-            batch.push(request);
-        }
-        (!batch.is_empty()).then_some(batch)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn request(term: u64, bytes: usize) -> (ProposalRequest, oneshot::Receiver<Outcome>) {
-        let (response, receiver) = oneshot::channel();
-        let uncommitted = crate::uncommitted::Uncommitted::new(u64::MAX);
-        let admitted = uncommitted.admit(bytes as u64).expect("no limit");
-        let items = vec![EncodedItem::new(1, 0, 1, &[b"x"])];
-        let claim = Claim::default();
-        (ProposalRequest { term: Term(term), items, bytes, flags: 0, admitted, response, claim }, receiver)
-    }
-
-    #[test]
-    fn batch_respects_term_and_size_limits() {
-        let limits = Limits { batch_bytes: 100, ..Limits::default() };
-        let mut queue = BatchQueue::default();
-        let mut receivers = Vec::new();
-        for (term, bytes) in [(5, 10), (5, 10), (7, 60), (7, 60), (7, 60), (7, 500)] {
-            let (request, receiver) = request(term, bytes);
-            queue.push(request);
-            receivers.push(receiver);
-        }
-        let mut sizes = Vec::new();
-        while let Some(batch) = queue.take(&limits, 400) {
-            sizes.push((batch[0].term.0, batch.iter().map(|c| c.bytes).collect::<Vec<_>>()));
-        }
-        let expected = vec![(5, vec![10, 10]), (7, vec![60, 60]), (7, vec![60]), (7, vec![500])];
-        assert_eq!(sizes, expected);
-        assert_eq!((queue.bytes, queue.items), (0, 0));
-    }
-
-    #[test]
-    fn withdrawn_request_is_not_proposed() {
-        let mut queue = BatchQueue::default();
-        let (withdrawn, _receiver) = request(5, 10);
-        assert!(withdrawn.claim.take(), "the caller withdraws first");
-        queue.push(withdrawn);
-        assert!(queue.take(&Limits::default(), 400).is_none());
-    }
 }

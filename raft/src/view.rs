@@ -128,7 +128,7 @@ pub struct GroupStatusView {
     pub members: Vec<MemberView>,
     /// Bytes proposed here and not applied yet.
     pub uncommitted_bytes: u64,
-    /// The current adaptive limit on `uncommitted_bytes`.
+    /// The limit on `uncommitted_bytes`.
     pub uncommitted_bytes_max: u64,
     /// Snapshot transfers to or from this member.
     pub transfers: Vec<TransferView>,

@@ -9,7 +9,7 @@ mod link;
 mod reader;
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -24,9 +24,11 @@ use self::reader::{Reader, Received};
 use crate::{Frame, Rejection, codec, response};
 
 /// Reading pauses while a connection has this many requests in progress. A consumer has a waiting pull for each queue.
-const REQUESTS_MAX: usize = 32_768;
+const REQUESTS_MAX: usize = 65_536;
 /// Reading also pauses at this many bytes of requests in progress or of unwritten responses.
 const PAUSE_BYTES: usize = 8 << 20;
+/// A request without a body counts only with the bytes beyond this, so that waiting pulls do not pause reading.
+const SMALL_REQUEST_BYTES: usize = 1 << 10;
 /// How long a started frame may take to arrive, and a write to make progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Clients send a heartbeat or a route query every 30 s.
@@ -43,9 +45,30 @@ pub struct Budget {
     responses: Arc<Semaphore>,
     idle_timeout: Duration,
     stall_timeout: Duration,
+    on_limit: OnceLock<fn(Exhausted)>,
+}
+
+/// A limit that a connection has reached.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum Exhausted {
+    /// Reading pauses because this many requests are in progress.
+    Requests(usize),
+    /// The connection is closed because it has unwritten responses and the budget is used up.
+    Responses,
 }
 
 impl Budget {
+    /// Sets the function that learns of reached limits.
+    #[doc(hidden)]
+    pub fn on_limit(&self, report: fn(Exhausted)) {
+        self.on_limit.get_or_init(|| report);
+    }
+
+    fn report(&self, limit: Exhausted) {
+        self.on_limit.get().inspect(|report| report(limit));
+    }
+
     /// Allows `bytes` of requests and as many of responses, but at least one frame of each.
     pub fn new(bytes: u64) -> Arc<Self> {
         Self::with_timeouts(bytes, IDLE_TIMEOUT, STALL_TIMEOUT)
@@ -60,6 +83,7 @@ impl Budget {
             responses: Arc::new(Semaphore::new(permits)),
             idle_timeout,
             stall_timeout,
+            on_limit: OnceLock::new(),
         })
     }
 }
@@ -121,9 +145,15 @@ async fn run_requests<F: Future<Output = Option<Frame>>>(
             Some(len) = running.next() => bytes -= len,
             received = next, if has_room => match received {
                 Ok(Some(Received { frame, .. })) if frame.is_response => link.complete(frame),
-                Ok(Some(received)) => {
+                Ok(Some(mut received)) => {
+                    if received.frame.body.is_empty() {
+                        received.len = received.len.saturating_sub(SMALL_REQUEST_BYTES);
+                    }
                     bytes += received.len;
                     running.push(respond(link, received, &mut handler));
+                    if running.len() == REQUESTS_MAX {
+                        link.budget().report(Exhausted::Requests(REQUESTS_MAX));
+                    }
                 }
                 ended => break ended.map(drop),
             },

@@ -108,7 +108,7 @@ fn send(address: &str, bytes: &str) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-fn get(address: &str, path: &str) -> std::io::Result<String> {
+pub(crate) fn get(address: &str, path: &str) -> std::io::Result<String> {
     std::io::read_to_string(send(address, &format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n"))?)
 }
 

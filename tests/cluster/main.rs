@@ -27,6 +27,7 @@ mod scale_out;
 mod security;
 mod settings;
 mod setup_script;
+mod shared;
 mod skips;
 mod tokens;
 mod upgrade;

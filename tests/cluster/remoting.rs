@@ -29,7 +29,7 @@ fn await_leaders(cluster: &Cluster, description: &str, condition: impl Fn(&[Stri
 }
 
 /// Builds a send to queue 0 of `orders`.
-fn send_request() -> Frame {
+pub(crate) fn send_request() -> Frame {
     let fields = [
         ("a", "producers"),
         ("b", "orders"),

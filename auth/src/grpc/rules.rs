@@ -47,9 +47,8 @@ fn listed(path: &'static str) -> Option<Rule> {
         "Registry" | "RegistryAdmin" | "Kv" | "AclAdmin" => name_server(name)?,
         // A backup contains every message and every secret.
         "Backup" => (Class::Waiting, Needs::Fixed(R::SUPER)),
-        "Forwarding" | "HandoverAdmin" | "AclSync" | "RaftControl" | "RaftAppend" | "RaftBulk" => {
-            fixed(R::NODE)
-        }
+        "Forwarding" | "Multiplexing" | "HandoverAdmin" | "AclSync" | "RaftControl" | "RaftAppend"
+        | "RaftBulk" => fixed(R::NODE),
         _ => return None,
     };
     Some(Rule { name, class, needs })

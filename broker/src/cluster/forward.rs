@@ -19,6 +19,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 
 use super::legacy::LegacyPeers;
+use super::multiplex::Streams;
 use crate::model::{BrokerError, Error, Forwarding, Outcome, Principal, RequestContext, Result, TermFence};
 
 /// The term of the leader that a request is forwarded to. See [`TermFence`] and [`Operation::expires_with_term`].
@@ -61,6 +62,7 @@ pub(crate) struct Peer {
     pub metadata: MetadataMap,
     pub address: String,
     pub legacy: Arc<LegacyPeers>,
+    pub streams: Arc<Streams>,
 }
 
 impl Peer {
@@ -76,12 +78,19 @@ pub struct Forwarder {
     leader_wait: Duration,
     channels: ChannelPool,
     legacy: Arc<LegacyPeers>,
+    streams: Arc<Streams>,
 }
 
 impl Forwarder {
     /// Creates a forwarder for the named node. A request waits at most `leader_wait` for a leader.
     pub fn new(node: String, leader_wait: Duration) -> Self {
-        Self { node, leader_wait, channels: ChannelPool::default(), legacy: Arc::default() }
+        Self {
+            node,
+            leader_wait,
+            channels: ChannelPool::default(),
+            legacy: Arc::default(),
+            streams: Arc::default(),
+        }
     }
 
     /// Connects to other nodes as `tls` prescribes instead of in plaintext.
@@ -215,7 +224,8 @@ impl Forwarder {
     fn peer(&self, cx: Option<&RequestContext>, address: &str) -> Result<Peer, BrokerError> {
         let (channel, metadata) =
             (self.channel(address)?, cx.map(|cx| self.metadata(cx)).unwrap_or_default());
-        Ok(Peer { channel, metadata, address: address.to_owned(), legacy: Arc::clone(&self.legacy) })
+        let (legacy, streams) = (Arc::clone(&self.legacy), Arc::clone(&self.streams));
+        Ok(Peer { channel, metadata, address: address.to_owned(), legacy, streams })
     }
 
     /// Encodes the context of a request that this node forwards.

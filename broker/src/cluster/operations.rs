@@ -31,7 +31,7 @@ pub(crate) trait Reply: Sized {
 }
 
 macro_rules! operations {
-    ($($variant:ident($request:ident) -> $response:ty, $name:literal, idempotent: $idempotent:literal $(, expires_with_term: $expires:expr)?;)+) => {
+    ($($variant:ident($request:ident) -> $response:ty, $name:literal, $forward:ident, idempotent: $idempotent:literal $(, expires_with_term: $expires:expr)?;)+) => {
         $(impl Operation for model::$request {
             type Response = $response;
             const NAME: &'static str = $name;
@@ -42,7 +42,7 @@ macro_rules! operations {
             })?
 
             async fn send(&self, peer: Peer) -> tonic::Result<Result<$response>> {
-                let response = forward(peer, || Payload::$variant(self.clone())).await?;
+                let response = $forward(peer, || Payload::$variant(self.clone())).await?;
                 Ok(match response.failure {
                     Some(failure) => Err(failure.into()),
                     None => Ok(Reply::decode(response)),
@@ -67,31 +67,31 @@ macro_rules! operations {
 operations! {
     // The leader recognizes a duplicate by its sequence number or its send key, but not in a recreated topic.
     // Without a broker group, the receiver chooses one, which has other terms.
-    Send(SendRequest) -> Vec<Result<SendResult>>, "SendMessage", idempotent: true,
+    Send(SendRequest) -> Vec<Result<SendResult>>, "SendMessage", forward, idempotent: true,
         expires_with_term: |send: &model::SendRequest| send.broker_group.is_some();
-    Pop(PopRequest) -> Vec<Delivery>, "ReceiveMessage", idempotent: false;
-    Pull(PullRequest) -> PullResponse, "PullMessage", idempotent: false;
+    Pop(PopRequest) -> Vec<Delivery>, "ReceiveMessage", forward, idempotent: false;
+    Pull(PullRequest) -> PullResponse, "PullMessage", forward, idempotent: false;
     // Settling a delivery again succeeds and changes nothing.
-    Ack(AckRequest) -> Vec<Result<()>>, "AckMessage", idempotent: true;
-    DeadLetter(DeadLetterRequest) -> (), "ForwardMessageToDeadLetterQueue", idempotent: true;
+    Ack(AckRequest) -> Vec<Result<()>>, "AckMessage", forward, idempotent: true;
+    DeadLetter(DeadLetterRequest) -> (), "ForwardMessageToDeadLetterQueue", forward, idempotent: true;
     // A retry has the same idempotency key and gets the same handle.
-    ChangeInvisible(ChangeInvisibleRequest) -> String, "ChangeInvisibleDuration", idempotent: true;
-    CommitOffset(CommitOffsetRequest) -> (), "UpdateOffset", idempotent: false;
-    GetOffset(GetOffsetRequest) -> u64, "GetOffset", idempotent: false;
-    SearchOffset(SearchOffsetRequest) -> u64, "QueryOffset", idempotent: false;
+    ChangeInvisible(ChangeInvisibleRequest) -> String, "ChangeInvisibleDuration", forward, idempotent: true;
+    CommitOffset(CommitOffsetRequest) -> (), "UpdateOffset", forward, idempotent: false;
+    GetOffset(GetOffsetRequest) -> u64, "GetOffset", forward, idempotent: false;
+    SearchOffset(SearchOffsetRequest) -> u64, "QueryOffset", forward, idempotent: false;
     // The first decision counts, and repeating it succeeds.
-    EndTransaction(EndTransactionRequest) -> (), "EndTransaction", idempotent: true;
-    Recall(RecallRequest) -> String, "RecallMessage", idempotent: true;
-    Route(RouteRequest) -> Vec<Route>, "QueryRoute", idempotent: false;
-    Heartbeat(HeartbeatRequest) -> (), "Heartbeat", idempotent: false;
-    Terminate(TerminateRequest) -> (), "NotifyClientTermination", idempotent: false;
-    CheckTransaction(CheckTransactionRequest) -> bool, "CheckTransaction", idempotent: false;
-    ListProducers(ListProducersRequest) -> Vec<String>, "ListProducers", idempotent: false;
+    EndTransaction(EndTransactionRequest) -> (), "EndTransaction", forward, idempotent: true;
+    Recall(RecallRequest) -> String, "RecallMessage", forward, idempotent: true;
+    Route(RouteRequest) -> Vec<Route>, "QueryRoute", forward, idempotent: false;
+    Heartbeat(HeartbeatRequest) -> (), "Heartbeat", forward, idempotent: false;
+    Terminate(TerminateRequest) -> (), "NotifyClientTermination", forward, idempotent: false;
+    CheckTransaction(CheckTransactionRequest) -> bool, "CheckTransaction", forward, idempotent: false;
+    ListProducers(ListProducersRequest) -> Vec<String>, "ListProducers", forward, idempotent: false;
     // The remoting front end makes its handlers idempotent.
-    Remoting(RemotingRequest) -> Bytes, "Remoting", idempotent: true;
-    Push(PushRequest) -> Option<Bytes>, "Push", idempotent: false;
-    ListSessions(ListSessionsRequest) -> Vec<SessionInfo>, "ListSessions", idempotent: false;
-    ListMembers(ListMembersRequest) -> MemberList, "ListMembers", idempotent: true;
+    Remoting(RemotingRequest) -> Bytes, "Remoting", forward_multiplexed, idempotent: true;
+    Push(PushRequest) -> Option<Bytes>, "Push", forward_multiplexed, idempotent: false;
+    ListSessions(ListSessionsRequest) -> Vec<SessionInfo>, "ListSessions", forward, idempotent: false;
+    ListMembers(ListMembersRequest) -> MemberList, "ListMembers", forward_multiplexed, idempotent: true;
 }
 
 /// Asks whether a pop would return messages, without taking any.
@@ -134,6 +134,14 @@ impl Operation for SingleAttempt {
             }
             result => result.map(Ok),
         }
+    }
+}
+
+/// Like [`forward`], on the shared stream if the peer has one.
+async fn forward_multiplexed(peer: Peer, payload: impl Fn() -> Payload) -> tonic::Result<ForwardResponse> {
+    match peer.streams.to(&peer).await {
+        Some(stream) => stream.send(peer, ForwardRequest { operation: Some(payload()) }).await,
+        None => Box::pin(forward(peer, payload)).await,
     }
 }
 
@@ -286,6 +294,7 @@ mod tests {
             metadata: Default::default(),
             address: address.clone(),
             legacy: Arc::clone(&legacy),
+            streams: Arc::default(),
         };
         let request = model::ListMembersRequest::default();
         let response = tokio::select! {

@@ -546,6 +546,9 @@ impl Routes {
                 topics.remove(&key);
             } else if topics.len() < TOPICS_MAX || topics.contains_key(&key) {
                 topics.insert(key, groups);
+            } else {
+                let event = format_args!("each request for topics beyond {TOPICS_MAX} asks the name servers");
+                mq_node::health::Limit::CachedRoutes.reached(event);
             }
         }
     }

@@ -210,6 +210,7 @@ impl LimitsSection {
         in_range("limits.waiting_receives_max", self.waiting_receives_max.into(), 1, 1_000_000)?;
         in_range("limits.connections_max", self.connections_max.into(), 1, 1_000_000)?;
         in_range("limits.clients_max", self.clients_max.into(), 1, 1_000_000)?;
+        in_range("limits.metric_names_max", self.metric_names_max.into(), 0, 1_000_000)?;
         in_range("limits.leader_wait_ms_max", self.leader_wait_ms_max, 0, 10_000)?;
         in_range("limits.commit_wait_ms_max", self.commit_wait_ms_max, 100, 60_000)?;
         in_range("limits.delay_ms_max", self.delay_ms_max, 1_000, 315_360_000_000)?;

@@ -8,6 +8,7 @@ mod fields;
 mod forwarded;
 mod group_ids;
 pub(crate) mod grpc;
+mod multiplexed;
 mod pending;
 pub(crate) mod remoting;
 mod settings;
@@ -27,6 +28,7 @@ use mq_protocol::cluster::queue_sharing_server::QueueSharingServer;
 use mq_protocol::cluster::settings_admin_server::SettingsAdminServer;
 use mq_protocol::cluster::subscription_admin_server::SubscriptionAdminServer;
 use mq_protocol::forward::forwarding_server::{self, ForwardingServer};
+use mq_protocol::forward::multiplexing_server::{self, MultiplexingServer};
 use mq_protocol::v2::messaging_service_server::MessagingServiceServer;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -36,6 +38,7 @@ use self::fields::FieldLimitedBody;
 use self::forwarded::ForwardedFrontend;
 use self::group_ids::WithGroupIds;
 use self::grpc::GrpcFrontend;
+use self::multiplexed::MultiplexedFrontend;
 use self::remoting::RemotingFrontend;
 use crate::service::AdminService;
 use crate::service::data::FAMILIES;
@@ -60,9 +63,11 @@ pub(crate) fn routes(
     let messaging = WithGroupIds { inner: messaging, service: Arc::clone(&service) };
     let backup = mq_raft::backup::service(Arc::clone(&find_group), FAMILIES);
     let members = mq_raft::member_admin(find_group);
+    let forwarded = Arc::new(ForwardedFrontend { service, pending, remoting });
     // Brokers of release 0.1 forward RocketMQ 5 requests to the API port.
     let api = Routes::new(messaging.clone())
-        .add_service(limited!(ForwardingServer::new(ForwardedFrontend { service, pending, remoting })))
+        .add_service(limited!(ForwardingServer::from_arc(Arc::clone(&forwarded))))
+        .add_service(limited!(MultiplexingServer::new(MultiplexedFrontend(forwarded))))
         .add_service(limited!(ClientAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(BrokerAdminServer::new(AdminFrontend(Arc::clone(admin)))))
         .add_service(limited!(PlacementAdminServer::new(AdminFrontend(Arc::clone(admin)))))
@@ -91,7 +96,9 @@ pub(crate) fn serve(
     bound.serve_with(limits, security, move |request: http::Request<_>| {
         let (head, body) = request.into_parts();
         let body = tonic::body::Body::new(FieldLimitedBody::new(head.uri.path(), body));
-        let is_forwarded = head.uri.path().split('/').nth(1) == Some(forwarding_server::SERVICE_NAME);
+        let service = head.uri.path().split('/').nth(1).unwrap_or_default();
+        let is_forwarded =
+            [forwarding_server::SERVICE_NAME, multiplexing_server::SERVICE_NAME].contains(&service);
         let (routes, started) =
             (routes.clone(), (!is_forwarded && !started.is_cancelled()).then(|| started.clone()));
         async move {

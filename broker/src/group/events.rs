@@ -12,11 +12,28 @@ use crate::state::Topic;
 /// A change that has been applied. Topics and consumer groups are given by id.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq)]
 pub(crate) enum Event {
-    Delayed { topic: u32, delay_s: u64 },
-    Released { topic: u32 },
-    Committed { topic: u32, age_ms: u64 },
-    RolledBack { topic: u32 },
-    DeadLetter { topic: u32, consumer_group: u32 },
+    Delayed {
+        topic: u32,
+        delay_s: u64,
+    },
+    Released {
+        topic: u32,
+    },
+    Committed {
+        topic: u32,
+        age_ms: u64,
+    },
+    RolledBack {
+        topic: u32,
+    },
+    DeadLetter {
+        topic: u32,
+        consumer_group: u32,
+    },
+    /// A send was rejected instead, because too many were waiting.
+    Busy {
+        topic: u32,
+    },
 }
 
 #[derive(Debug, Default)]

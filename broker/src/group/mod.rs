@@ -12,6 +12,7 @@ mod lifecycle;
 pub(crate) mod members;
 pub(crate) mod outage;
 pub mod produce;
+pub(crate) mod rate;
 pub mod ready;
 pub mod retention;
 pub(crate) mod send_back;
@@ -34,7 +35,7 @@ use mq_store::item::EncodedItem;
 use mq_store::{StoreError, Term};
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::config::BrokerConfig;
 use crate::group::consume::ConsumeService;
@@ -68,9 +69,6 @@ pub struct BrokerGroup {
     pub name: String,
     /// The replicated log.
     pub raft: RaftGroup,
-    /// One permit per byte of sends awaiting commit.
-    in_flight: Semaphore,
-    in_flight_max: u64,
     settings: settings::SettingsCache,
     /// Shared by all groups of the process.
     pub(crate) disk: Arc<DiskMonitor>,
@@ -105,14 +103,10 @@ impl BrokerGroup {
         disk: Arc<DiskMonitor>,
         stopped: Arc<AtomicBool>,
     ) -> Self {
-        let in_flight_bytes_max = config.limits.in_flight_bytes_max;
-        let permits = usize::try_from(in_flight_bytes_max).unwrap_or(Semaphore::MAX_PERMITS);
         Self {
             lifecycle: lifecycle::Lifecycle::new(&name),
             name,
             raft,
-            in_flight: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
-            in_flight_max: in_flight_bytes_max,
             settings: settings::SettingsCache::new(config),
             disk,
             quorum_capacity: Arc::default(),

@@ -111,6 +111,11 @@ impl RequestContext {
         self.deadline - (left / 10).min(Duration::from_millis(150))
     }
 
+    /// Returns the authenticated user.
+    pub(crate) fn user(&self) -> Option<&str> {
+        if let Principal::User(user) = &self.principal { Some(user) } else { None }
+    }
+
     /// Returns the node that forwarded the request.
     pub fn forwarded_by(&self) -> Option<&str> {
         match &self.forwarding {

@@ -6,6 +6,7 @@ mod context;
 mod error;
 mod invalid;
 mod message;
+mod shares;
 mod status;
 
 pub use context::{ClientInfo, Forwarding, Principal, RequestContext, TermFence};
@@ -26,6 +27,7 @@ pub use mq_protocol::forward::{
     TerminateRequest,
 };
 pub use mq_protocol::{ClientType, ErrorCode, MessageType};
+pub(crate) use shares::{Holder, Share, Shares};
 pub use status::{Error, Outcome, Result};
 
 /// Maximum number of messages that a consumer group may have in flight in one queue.

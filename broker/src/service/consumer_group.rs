@@ -24,7 +24,7 @@ use crate::state::{Exponential, SubscriptionGroup, Topic};
 /// How long to wait for the name servers, and then for the other broker groups. A client is waiting meanwhile.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(800);
 /// The number of consumer groups in a broker group from which clients can no longer create new ones.
-const AUTO_CREATE_LIMIT: usize = 10_000;
+const AUTO_CREATE_LIMIT: usize = 100_000;
 
 /// What other broker groups know about a consumer group.
 #[derive(Default)]
@@ -218,7 +218,7 @@ impl ClusterView {
 }
 
 fn check_auto_create_limit(broker: &BrokerGroup, group: &Resource) -> Result<()> {
-    let count = broker.open()?.view.groups().len();
+    let count = broker.open()?.view.shared().catalog.read().counts().1;
     if count < AUTO_CREATE_LIMIT {
         return Ok(());
     }
@@ -227,6 +227,7 @@ fn check_auto_create_limit(broker: &BrokerGroup, group: &Resource) -> Result<()>
          groups, and the limit for creation on first use is {AUTO_CREATE_LIMIT}",
         group.name, broker.name
     );
+    mq_node::health::Limit::CreatedGroups.reached(&text);
     Err(Error::new(ErrorCode::ConsumerGroupNotFound, text))
 }
 

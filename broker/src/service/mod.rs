@@ -18,6 +18,7 @@ mod offsets;
 mod placement;
 mod pop;
 mod predefined;
+mod quotas;
 mod relay;
 pub(crate) mod remoting_pull;
 mod routing;
@@ -60,11 +61,12 @@ use crate::cluster::availability::Availability;
 use crate::cluster::forward::{Forwarder, Operation};
 use crate::cluster::migration::MigrationView;
 use crate::cluster::other_brokers::OtherBrokers;
+use crate::cluster::quotas::Quotas;
 use crate::cluster::routes::{NameServers, Routes};
 use crate::config::BrokerConfig;
 use crate::group::Groups;
 use crate::group::settings::SettingsCache;
-use crate::model::{RequestContext, Result};
+use crate::model::{RequestContext, Result, Shares};
 
 /// Maximum number of heartbeats that are being relayed to leaders.
 const RELAYED_HEARTBEATS_MAX: usize = 2_048;
@@ -90,7 +92,10 @@ pub struct BrokerService {
     /// The store host in records that this node writes.
     store_host: StoreHost,
     relayed_heartbeats: Arc<Semaphore>,
-    long_polls: Semaphore,
+    /// One per long poll, by consumer group.
+    pub(crate) waiting_slots: Arc<Shares>,
+    /// The sends that wait for a quota, by its subject.
+    throttled_bytes: Arc<Shares>,
     directories: transaction_check::Directories,
     sources: pop::SourceTable,
     subscribing: subscriptions::Subscribing,
@@ -104,6 +109,7 @@ pub(crate) struct ClusterView {
     pub routes: Arc<Routes>,
     pub availability: Arc<Availability>,
     pub migration: Arc<MigrationView>,
+    pub quotas: Arc<Quotas>,
     other_brokers: OtherBrokers,
     confirmed: ConfirmedTopics,
 }
@@ -121,8 +127,18 @@ impl ClusterView {
         let routes = Arc::new(routes);
         let availability =
             Arc::new(Availability::new(Arc::clone(&groups), Arc::clone(&routes), Arc::clone(&forwarder)));
-        let (migration, confirmed) = (Arc::default(), ConfirmedTopics::default());
-        Self { groups, forwarder, name_servers, routes, availability, migration, other_brokers, confirmed }
+        let (migration, quotas, confirmed) = Default::default();
+        Self {
+            groups,
+            forwarder,
+            name_servers,
+            routes,
+            availability,
+            migration,
+            quotas,
+            other_brokers,
+            confirmed,
+        }
     }
 }
 
@@ -153,7 +169,8 @@ impl BrokerService {
             store_host,
             relayed_heartbeats: Arc::new(Semaphore::new(RELAYED_HEARTBEATS_MAX)),
             directories: Default::default(),
-            long_polls: Semaphore::new(config.limits.waiting_receives_max as usize),
+            waiting_slots: Shares::new(config.limits.waiting_receives_max.into()),
+            throttled_bytes: Shares::new(config.limits.in_flight_bytes_max),
             sources: pop::SourceTable::default(),
             subscribing: subscriptions::Subscribing::default(),
         }

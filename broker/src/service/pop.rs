@@ -8,8 +8,8 @@ mod sources;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mq_protocol::names::quote;
 use mq_store::Term;
-use tokio::sync::SemaphorePermit;
 
 pub(super) use self::any_group::SourceTable;
 use super::clients::{Client, TopicUse};
@@ -21,8 +21,8 @@ use crate::cluster::operations::Watch;
 use crate::group::BrokerGroup;
 use crate::group::consume::{Filter, Mode, Pull, Receive};
 use crate::model::{
-    BrokerError, ClientType, Delivery, Error, ErrorCode, FilterExpression, Forwarding, InvalidRequest,
-    PopRequest, PullRequest, PullResponse, RequestContext, Resource, Result,
+    BrokerError, ClientType, Delivery, Error, ErrorCode, FilterExpression, Forwarding, Holder,
+    InvalidRequest, PopRequest, PullRequest, PullResponse, RequestContext, Resource, Result, Share,
 };
 use crate::state::Topic;
 
@@ -90,7 +90,7 @@ impl BrokerService {
         serve::<PopRequest>(cx, async {
             let PopRequest { group, topic, filter, .. } = &request;
             validate::subscription(group, topic)?;
-            let poll = self.poll(cx, filter, request.batch, request.poll_ms)?;
+            let mut poll = self.poll(cx, filter, request.batch, request.poll_ms)?;
             self.invisible(&request)?;
             if request.watch {
                 return Err(InvalidRequest::BadRequest("only brokers can watch".into()).into());
@@ -98,10 +98,14 @@ impl BrokerService {
             check_attempt_id(&request.attempt_id)?;
             let client_type =
                 if request.auto_renew { ClientType::PushConsumer } else { ClientType::SimpleConsumer };
-            let _permit = self.begin_poll(cx, client_type, group, TopicUse::new(topic, filter.clone()))?;
+            self.track_consumer(cx, client_type, group, TopicUse::new(topic, filter.clone()));
+            let slot = self.take_slot(group, &mut poll);
             let result =
                 self.route_pop(PopRequest { poll_ms: poll.remaining_ms(), ..request.clone() }, &poll);
-            self.tasks.token().run_until_cancelled(result).await.unwrap_or(Ok(Vec::new()))
+            match self.tasks.token().run_until_cancelled(result).await.unwrap_or(Ok(Vec::new()))? {
+                none if none.is_empty() && slot.is_missing => Err(self.no_waiting_slot(&group.name).into()),
+                deliveries => Ok(deliveries),
+            }
         })
         .await
     }
@@ -113,7 +117,7 @@ impl BrokerService {
         {
             let mut broker_groups = self.broker_groups_for(&request);
             if broker_groups.len() > 1 {
-                return self.pop_any_group(&request, poll, broker_groups).await;
+                return Box::pin(self.pop_any_group(&request, poll, broker_groups)).await;
             }
             let only = broker_groups.pop().filter(|name| self.cluster.named_target(name).is_ok());
             request.broker_group = only.or(request.broker_group);
@@ -154,9 +158,14 @@ impl BrokerService {
     pub(crate) async fn serve_watch(&self, cx: &RequestContext, request: PopRequest) -> Result<bool> {
         serve::<Watch>(cx, async {
             validate::subscription(&request.group, &request.topic)?;
-            let _permit = self.poll_permit()?;
-            let stopping = self.tasks.token();
-            stopping.run_until_cancelled(self.watch(cx, request)).await.unwrap_or(Ok(false))
+            let (mut poll, group) =
+                (self.poll(cx, &request.filter, 1, request.poll_ms)?, request.group.clone());
+            let (slot, stopping) = (self.take_slot(&group, &mut poll), self.tasks.token());
+            let request = PopRequest { poll_ms: poll.remaining_ms(), ..request };
+            match stopping.run_until_cancelled(self.watch(cx, request)).await.unwrap_or(Ok(false))? {
+                false if slot.is_missing => Err(self.no_waiting_slot(&group.name).into()),
+                has_messages => Ok(has_messages),
+            }
         })
         .await
     }
@@ -173,7 +182,8 @@ impl BrokerService {
             self.subscribe_consumer(&poll.cx, broker, &request.group, &request.topic, term).await?;
             let consumer = &broker.open()?.consumer;
             let _admission = consumer.admit(subscription(&request.group, &request.topic), Mode::Pop)?;
-            Ok(consumer.watch(poll.to_receive(request, None)).await?)
+            let quota = self.consumer_quota(broker, &request.group);
+            Ok(consumer.watch(poll.to_receive(request, None), quota.as_deref()).await?)
         });
         result.await
     }
@@ -183,9 +193,10 @@ impl BrokerService {
         serve::<PullRequest>(cx, async {
             let PullRequest { group, queue, filter, offset, .. } = &request;
             validate::subscription(group, &queue.topic)?;
-            let poll = &self.poll(cx, filter, request.batch, request.poll_ms)?;
+            let mut poll = self.poll(cx, filter, request.batch, request.poll_ms)?;
             let topic = TopicUse::new(&queue.topic, filter.clone());
-            let _permit = self.begin_poll(cx, ClientType::PullConsumer, group, topic)?;
+            self.track_consumer(cx, ClientType::PullConsumer, group, topic);
+            let (slot, poll) = (self.take_slot(group, &mut poll), &poll);
             let target =
                 self.cluster.topic_target(&poll.cx, &queue.topic, queue.broker_group.as_deref()).await?;
             let forwarded = PullRequest { poll_ms: poll.remaining_ms(), ..request.clone() };
@@ -207,10 +218,14 @@ impl BrokerService {
                 };
                 // RaftMQ's own pull consumer follows resets.
                 let independent = (!cx.client.is_native()).then_some(cx.client.id.as_str());
-                Ok(broker.open()?.consumer.pull_as(pull, independent).await?)
+                let quota = self.consumer_quota(broker, group);
+                Ok(broker.open()?.consumer.pull_as(pull, independent, quota.as_deref()).await?)
             });
             let empty = PullResponse { messages: Vec::new(), next_offset: *offset, out_of_range: false };
-            self.tasks.token().run_until_cancelled(result).await.unwrap_or(Ok(empty))
+            match self.tasks.token().run_until_cancelled(result).await.unwrap_or(Ok(empty.clone()))? {
+                pulled if slot.is_missing && pulled == empty => Err(self.no_waiting_slot(&group.name).into()),
+                pulled => Ok(pulled),
+            }
         })
         .await
     }
@@ -224,12 +239,12 @@ impl BrokerService {
     ) -> Result<Vec<Delivery>> {
         let (PopRequest { group, topic, .. }, cx) = (request, &poll.cx);
         self.clients.touch(&cx.client.id);
-        let known = self.subscribe_consumer(cx, broker, group, topic, term).await?;
+        let known = Box::pin(self.subscribe_consumer(cx, broker, group, topic, term)).await?;
         broker.require_readable()?;
         let receive = poll.to_receive(request, self.invisible(request)?);
         let consumer = &broker.open()?.consumer;
         let _admission = consumer.admit(subscription(group, topic), Mode::Pop)?;
-        let deliveries = consumer.receive(receive).await?;
+        let deliveries = consumer.receive_as(&receive, self.consumer_quota(broker, group).as_deref()).await?;
         self.metrics.delivered(&broker.name, &known, &group.name, &deliveries);
         Ok(deliveries)
     }
@@ -300,28 +315,45 @@ impl BrokerService {
         }
     }
 
-    /// Records the consumer, which need not have sent a heartbeat, and takes a long-polling permit.
-    fn begin_poll(
+    /// Records a consumer, which need not have sent a heartbeat.
+    fn track_consumer(
         &self,
         cx: &RequestContext,
         client_type: ClientType,
         group: &Resource,
         topic: TopicUse,
-    ) -> Result<SemaphorePermit<'_>, BrokerError> {
+    ) {
         if cx.forwarded_by().is_none() {
             self.clients.received(&cx.client.id, Client::new(cx, client_type as i32, group), topic);
         }
-        self.poll_permit()
     }
 
-    pub(crate) fn poll_permit(&self) -> Result<SemaphorePermit<'_>, BrokerError> {
-        let limit = self.config.limits.waiting_receives_max.into();
-        self.long_polls.try_acquire().map_err(|_| BrokerError::Busy {
-            what: "waiting receives",
-            value: limit,
-            limit,
-        })
+    /// Takes a waiting slot for a poll that may wait. Without one, it does not wait, and is rejected if it finds nothing.
+    fn take_slot(&self, group: &Resource, poll: &mut Poll) -> Slot {
+        let now = Instant::now();
+        let share = (poll.until > now).then(|| self.waiting_slots.try_take(Holder::of_group(group), 1));
+        let is_missing = matches!(share, Some(None));
+        poll.until = if is_missing { now } else { poll.until };
+        Slot { _share: share.flatten(), is_missing }
     }
+
+    /// Reports that a poll has found neither messages nor a waiting slot, and returns its error.
+    pub(crate) fn no_waiting_slot(&self, group: &str) -> BrokerError {
+        let (value, limit) = (self.waiting_slots.total(), self.waiting_slots.limit);
+        let event = format_args!(
+            "rejected a long poll of consumer group {}, with {value} of {limit} waiting",
+            quote(group)
+        );
+        mq_node::health::Limit::WaitingReceives.reached(event);
+        let what =
+            "too many long polls are waiting; a consumer group may hold at most as many as remain free";
+        BrokerError::Busy { what, value, limit: 0 }
+    }
+}
+
+struct Slot {
+    _share: Option<Share>,
+    is_missing: bool,
 }
 
 fn check_attempt_id(id: &str) -> Result<(), InvalidRequest> {

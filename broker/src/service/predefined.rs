@@ -17,8 +17,10 @@ use crate::state::WRITE;
 
 /// Returns whether a broker group has topics of its own and none of them takes sends.
 pub(super) fn is_closed(group: &BrokerGroup) -> bool {
-    let own = group.open().map(|open| open.view.topics()).unwrap_or_default();
-    predefined::is_closed(own.iter().map(|topic| (topic.name.as_str(), topic.permission)))
+    let Ok(shared) = group.open().map(|open| open.view.shared()) else { return false };
+    let catalog = shared.catalog.read();
+    // Retry topics come first, and the first writable topic decides.
+    predefined::is_closed(catalog.all_topics().rev().map(|topic| (topic.name.as_str(), topic.permission)))
 }
 
 impl BrokerService {

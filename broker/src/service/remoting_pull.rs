@@ -3,6 +3,7 @@
 //! Invariant: a response never moves a consumer past a message that its current subscription selects, and moves it to
 //! another offset only after a read barrier.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,9 @@ use super::routing::lookup;
 use super::settle::subscription;
 use super::subscriptions::Coverage;
 use super::{BrokerService, Leader, validate};
-use crate::group::consume::{ConsumeService, Correction, Filter, Mode, QueueName, QueueRead, ResetTo};
+use crate::group::consume::{
+    Admission, ConsumeService, Correction, Filter, Mode, QueueName, QueueRead, ResetTo,
+};
 use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, Delivery, Error, ErrorCode, RequestContext, Resource, Result};
 use crate::state::keys::ProgressKey;
@@ -182,7 +185,8 @@ impl BrokerService {
         }
         pull.source.validate().ok()?;
         broker.require_remoting().ok()?;
-        // The leader must know what a group with offsets has read.
+        // The leader has the only bucket of a quota, and must know what a group with offsets has read.
+        self.consumer_quota(broker, &pull.source.group).is_none().then_some(())?;
         let without_cursor =
             || Attempt::new(pull, cx, broker.open().ok()?).ok().filter(|attempt| attempt.key.is_none());
         without_cursor()?;
@@ -195,9 +199,28 @@ impl BrokerService {
     pub(crate) async fn pull_on_leader(
         &self,
         cx: &RequestContext,
-        Leader { group: broker, term, .. }: Leader<'_>,
+        leader: Leader<'_>,
         pull: &RemotingPull,
     ) -> Result<Pulled> {
+        // Boxed, so that a waiting pull does not keep the memory.
+        let (attempt, _admission) = match Box::pin(self.begin_pull(cx, leader, pull)).await? {
+            Continue(begun) => begun,
+            Break(pulled) => return Ok(pulled),
+        };
+        let pulled = self.read_messages(leader.group, &attempt, true).await?;
+        if pulled.status == PullStatus::Read && pulled.next_offset > pull.offset {
+            attempt.record(pulled.next_offset);
+        }
+        Ok(pulled)
+    }
+
+    /// Does what precedes the read, or responds instead.
+    async fn begin_pull<'a>(
+        &self,
+        cx: &'a RequestContext,
+        Leader { group: broker, term, .. }: Leader<'a>,
+        pull: &'a RemotingPull,
+    ) -> Result<ControlFlow<Pulled, (Attempt<'a>, Option<Admission>)>> {
         let (source @ GroupQueue { group, topic, .. }, open) = (&pull.source, broker.open()?);
         source.validate()?;
         let deadline = self.commit_by(cx);
@@ -217,7 +240,7 @@ impl BrokerService {
                     .token()
                     .run_until_cancelled(tokio::time::timeout_at(until.into(), created))
                     .await;
-                return Ok(Pulled::nothing(0));
+                return Ok(Break(Pulled::nothing(0)));
             }
             result => result?,
         };
@@ -227,15 +250,15 @@ impl BrokerService {
         let mut attempt = Attempt::new(pull, cx, open)?;
         if pull.is_negative {
             broker.read_barrier(deadline).await?;
-            return Attempt::new(pull, cx, open)?.move_to_start();
+            return Attempt::new(pull, cx, open)?.move_to_start().map(Break);
         }
         if attempt.selection() == Selection::Missing {
             broker.read_barrier(deadline).await?;
             attempt = Attempt::new(pull, cx, open)?;
         }
-        let Some(key) = attempt.key else { return self.read_messages(broker, &attempt, true).await };
+        let Some(key) = attempt.key else { return Ok(Continue((attempt, None))) };
         let consumer = &open.consumer;
-        let _admission = consumer.admit(subscription(group, topic), Mode::Pull)?;
+        let admission = consumer.admit(subscription(group, topic), Mode::Pull)?;
         if attempt.is_clustering(key) {
             self.subscribe(broker, (group, &known), Coverage::FirstRequest, term, deadline).await?;
             source.correct_start(cx, consumer, pull.offset, attempt.is_push, deadline).await?;
@@ -248,19 +271,14 @@ impl BrokerService {
                 consumer.record_redirection(key, pull.offset);
             }
             let range = open.view.queue_range(key.queue);
-            return Ok(Pulled { status: PullStatus::Moved, range, ..Pulled::nothing(next_offset) });
+            return Ok(Break(Pulled { status: PullStatus::Moved, range, ..Pulled::nothing(next_offset) }));
         }
-        let independent = cx.client.address.filter(|_| !attempt.is_member).map(|address| address.to_string());
-        consumer.record_pull(key, pull.offset..pull.offset, independent.as_deref());
+        attempt.record(pull.offset);
         // A commit beyond the pull's own offset dates from before a reset.
         if let Some(offset) = pull.commit.filter(|commit| *commit <= pull.offset) {
             consumer.collect_commit(key, offset);
         }
-        let pulled = self.read_messages(broker, &attempt, true).await?;
-        if pulled.status == PullStatus::Read && pulled.next_offset > pull.offset {
-            consumer.record_pull(key, pull.offset..pulled.next_offset, independent.as_deref());
-        }
-        Ok(pulled)
+        Ok(Continue((attempt, Some(admission))))
     }
 
     async fn read_messages(
@@ -296,6 +314,7 @@ impl BrokerService {
             check_readable(view, &pull.source)?;
             Ok((consumer.queue_id(pull.source.name())? == id && is_current()).then_some(id))
         };
+        let quota = self.consumer_quota(broker, &pull.source.group);
         let read = QueueRead {
             offset: pull.offset,
             filter: &filter,
@@ -303,26 +322,30 @@ impl BrokerService {
             batch: pull.batch.min(limits.pull_batch() as usize),
             max_bytes: pull.max_bytes.min(limits.pull_bytes_max.into()),
             report_skipped: true,
+            quota: quota.as_deref(),
             poll_until: pull.poll_until.min(Instant::now() + Duration::from_millis(limits.poll_ms_max)),
             deadline: attempt.cx.respond_by(),
         };
-        let response = self.tasks.token().run_until_cancelled(consumer.read_queue(read, authorize)).await;
-        let mut response = response.ok_or(BrokerError::NotLeader { leader: None })??;
+        let stopping = self.tasks.token();
+        let mut response = tokio::select! {
+            biased;
+            () = stopping.cancelled() => return Err(BrokerError::NotLeader { leader: None }.into()),
+            response = consumer.read_queue(read, authorize) => response?,
+        };
         if !is_current() {
             return Ok(unmoved(PullStatus::Read));
         }
         let range = view.queue_range(id);
         if response.out_of_range {
-            let next_offset = attempt.correct_offset(response.next_offset, range.0).await?;
+            let next_offset = Box::pin(attempt.correct_offset(response.next_offset, range.0)).await?;
             return Ok(Pulled { next_offset, ..unmoved(PullStatus::Moved) });
         }
         if let Some(key) = attempt.key.filter(|key| attempt.is_clustering(*key)) {
             consumer.omit_popped(key, pull.offset, attempt.is_push, &mut response);
         }
-        let GroupQueue { group, topic, .. } = &pull.source;
-        if let Some(topic) =
-            view.topic(&topic.namespace, &topic.name).filter(|_| !pull.source.is_system_group())
-        {
+        let (GroupQueue { group, topic, .. }, is_tool) = (&pull.source, pull.source.is_system_group());
+        let has_messages = !is_tool && !response.messages.is_empty();
+        if let Some(topic) = has_messages.then(|| view.topic(&topic.namespace, &topic.name)).flatten() {
             self.metrics.delivered(&broker.name, &topic, &group.name, &response.messages);
         }
         Ok(Pulled {
@@ -331,8 +354,7 @@ impl BrokerService {
             next_offset: response.next_offset,
             range,
             // A node of an earlier release would store the property with a message that an application sends on.
-            names_source: !pull.source.is_system_group()
-                && broker.raft.status().feature_level >= SINGLE_DEAD_LETTER,
+            names_source: has_messages && broker.raft.status().feature_level >= SINGLE_DEAD_LETTER,
         })
     }
 }
@@ -375,6 +397,14 @@ impl<'a> Attempt<'a> {
             return Err(Error::new(ErrorCode::Forbidden, text));
         }
         Ok(attempt)
+    }
+
+    /// Records that the consumer has read up to `end`.
+    fn record(&self, end: u64) {
+        let Some(key) = self.key else { return };
+        let independent =
+            self.cx.client.address.filter(|_| !self.is_member).map(|address| address.to_string());
+        self.open.consumer.record_pull(key, self.pull.offset..end, independent.as_deref());
     }
 
     /// Moves the consumer to the oldest message, or a push consumer to its group's offset.

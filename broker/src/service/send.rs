@@ -196,9 +196,13 @@ impl BrokerService {
         group: &BrokerGroup,
         term: Term,
     ) -> Sent {
-        let (name, deadline) = (&request.topic, self.commit_by(cx));
-        let settings = group.settings();
+        let (name, settings) = (&request.topic, group.settings());
         validate::sizes(request, &settings.limits)?;
+        let quotas = self.send_quotas(cx, group, name);
+        if !quotas.is_empty() {
+            Box::pin(self.throttle(cx, request, &quotas)).await?;
+        }
+        let deadline = self.commit_by(cx);
         let queues = match group.topic(&name.namespace, &name.name) {
             Some(_) => None,
             None => Box::pin(self.queues_to_create(cx, request, group, term, deadline)).await?,
@@ -230,7 +234,7 @@ impl BrokerService {
         if validate::is_remoting(request) {
             require_support(group, request)?;
         }
-        let results = group.produce(&produce).await?;
+        let results = group.produce_as(cx.user(), &produce).await?;
         if let [Err(error)] = &results[..] {
             return Err(error.clone().into());
         }

@@ -20,8 +20,8 @@ use crate::model::{ListSessionsRequest, PushCommand, PushRequest, Recipient, Ses
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a client may take to respond to a request.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
-/// Maximum number of producer groups, and of consumer groups, that a session records.
-const GROUPS_MAX: usize = 1_024;
+/// Maximum number of producer groups, and of consumer groups, that a heartbeat has and a session records.
+pub(crate) const GROUPS_MAX: usize = 4_096;
 
 /// The way to a connected client.
 pub(crate) trait Channel: Send + Sync {
@@ -54,15 +54,15 @@ impl Session {
         self.info.lock().clone()
     }
 
-    /// Reads or changes what is known about the client.
+    /// Reads or changes what is known about the client. Only [`Sessions`] changes its consumer groups, which are sorted.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut SessionInfo) -> T) -> T {
         let mut info = self.info.lock();
         let result = change(&mut info);
         info.producer_groups.truncate(GROUPS_MAX);
-        info.consumer_groups.truncate(GROUPS_MAX);
         result
     }
 
+    /// For a consumer group, the session must be one of [`Sessions::of_group`].
     fn is_recipient(&self, request: &PushRequest) -> bool {
         let is_starting = || self.starting_until.lock().is_some_and(|until| Instant::now() < until);
         if matches!(request.command, Some(PushCommand::ConsumersChanged(_))) && is_starting() {
@@ -76,7 +76,7 @@ impl Session {
             Some(Recipient::ClientId(id)) => info.client_id == *id,
             // A producer sends its decision to the address from which the check came.
             Some(Recipient::ProducerGroup(group)) => same_group && info.producer_groups.contains(group),
-            Some(Recipient::ConsumerGroup(group)) => same_group && info.consumer_groups.contains(group),
+            Some(Recipient::ConsumerGroup(_)) => same_group,
             None => false,
         }
     }
@@ -86,6 +86,8 @@ impl Session {
 #[derive(Default)]
 pub(crate) struct Sessions {
     open: Mutex<BTreeMap<u64, Arc<Session>>>,
+    /// The consumer groups of the open sessions, with their ids.
+    consumers: Mutex<BTreeSet<(String, u64)>>,
     next_id: AtomicU64,
 }
 
@@ -98,6 +100,8 @@ pub(crate) struct OpenSession {
 impl Drop for OpenSession {
     fn drop(&mut self) {
         self.sessions.open.lock().remove(&self.session.id);
+        let (groups, mut consumers) = (self.session.info().consumer_groups, self.sessions.consumers.lock());
+        groups.into_iter().for_each(|group| _ = consumers.remove(&(group, self.session.id)));
     }
 }
 
@@ -121,6 +125,50 @@ impl Sessions {
         OpenSession { sessions: Arc::clone(self), session }
     }
 
+    /// Changes the consumer groups of an open session. Returns those that were removed.
+    pub(crate) fn regroup(
+        &self,
+        session: &Session,
+        change: impl FnOnce(&mut BTreeSet<String>),
+    ) -> Vec<String> {
+        let mut info = session.info.lock();
+        let old = BTreeSet::from_iter(std::mem::take(&mut info.consumer_groups));
+        let mut new = old.clone();
+        change(&mut new);
+        let new = BTreeSet::from_iter(new.into_iter().take(GROUPS_MAX));
+        let [added, removed] = [&new - &old, &old - &new].map(Vec::from_iter);
+        info.consumer_groups = new.into_iter().collect();
+        let mut consumers = self.consumers.lock();
+        consumers.extend(added.iter().map(|group| (group.clone(), session.id)));
+        removed.iter().for_each(|group| _ = consumers.remove(&(group.clone(), session.id)));
+        removed
+    }
+
+    /// Adds a consumer group to a session that has had no heartbeat.
+    pub(crate) fn observe_group(&self, session: &Session, group: &str) {
+        let mut info = session.info.lock();
+        if info.client_id.is_empty()
+            && info.consumer_groups.len() < GROUPS_MAX
+            && let Err(position) = info.consumer_groups.binary_search_by(|known| known.as_str().cmp(group))
+            && mq_protocol::names::group(group).is_ok()
+        {
+            info.consumer_groups.insert(position, group.to_owned());
+            self.consumers.lock().insert((group.to_owned(), session.id));
+        }
+    }
+
+    /// Returns this node's sessions of a consumer group, oldest first.
+    pub(crate) fn of_group(&self, group: &str) -> Vec<Arc<Session>> {
+        let ids: Vec<_> = self
+            .consumers
+            .lock()
+            .range((group.to_owned(), 0)..=(group.to_owned(), u64::MAX))
+            .map(|(_, id)| *id)
+            .collect();
+        let open = self.open.lock();
+        ids.iter().filter_map(|id| open.get(id).cloned()).collect()
+    }
+
     /// Returns this node's sessions, oldest first.
     pub(crate) fn local(&self) -> Vec<Arc<Session>> {
         self.open.lock().values().cloned().collect()
@@ -137,8 +185,11 @@ impl Sessions {
 
     /// Sends a command to its recipients on this node. See [`Channel::push`] for the result.
     pub(crate) async fn push(&self, request: &PushRequest) -> Option<Bytes> {
-        let mut sessions: Vec<_> =
-            self.open.lock().values().filter(|session| session.is_recipient(request)).cloned().collect();
+        let mut sessions = match &request.recipient {
+            Some(Recipient::ConsumerGroup(group)) => self.of_group(group),
+            _ => self.local(),
+        };
+        sessions.retain(|session| session.is_recipient(request));
         let Some(command) = &request.command else { return sessions.first().map(|_| Bytes::new()) };
         sessions.retain(|session| session.channel.accepts(command));
         match request.recipient {

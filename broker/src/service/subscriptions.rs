@@ -103,7 +103,10 @@ fn list(
     let token = |(group, topic, _): &(Arc<SubscriptionGroup>, Arc<Topic>, _)| {
         u64::from(group.id) << 32 | u64::from(topic.id)
     };
-    let mut rest = view.subscriptions().into_iter().skip_while(|entry| token(entry) < request.from);
+    let groups = view.groups_from((request.from >> 32) as u32, usize::MAX).into_iter();
+    let mut rest = groups
+        .flat_map(|group| view.subscriptions_of(&group))
+        .skip_while(|entry| token(entry) < request.from);
     let subscriptions = rest
         .by_ref()
         .take(PAGE)
@@ -176,10 +179,9 @@ impl BrokerService {
         deadline: Instant,
     ) -> Result<()> {
         let (view, now) = (&broker.open()?.view, Moment::now(broker));
-        for topic in view.topics() {
-            let Some(state) = view.subscription(group, &topic).filter(|state| !state.from_oldest) else {
-                continue;
-            };
+        for (_, topic, state) in
+            view.subscriptions_of(group).into_iter().filter(|(.., state)| !state.from_oldest)
+        {
             let (ended, age_ms) =
                 (SubscriptionState { ended: true, ..state }, now.age_of(view, (group, &topic), state));
             if age_ms <= FIRST_HEARTBEAT_MS && record(broker, (group, &topic), ended, term, deadline).await? {
@@ -268,7 +270,7 @@ impl BrokerService {
         deadline: Instant,
     ) -> Result<()> {
         let (view, now) = (&broker.open()?.view, Moment::now(broker));
-        let groups = if view.records_subscriptions() { view.groups() } else { Vec::new() };
+        let groups = if view.records_subscriptions() { view.groups_of(topic) } else { Vec::new() };
         let all: Vec<_> = groups.iter().filter_map(|group| recorded(view, now, group, topic)).collect();
         join_all(all.chunks(PAGE).map(|page| self.offer(broker, topic, page.to_vec(), deadline))).await;
         Ok(())
@@ -354,6 +356,8 @@ impl BrokerService {
         term: Term,
         deadline: Instant,
     ) -> Result<()> {
+        // Most offers are known, and never wait.
+        tokio::task::coop::consume_budget().await;
         let (view, state) = (&broker.open()?.view, offered.state.unwrap_or_default());
         let topic = view.topic(&offered.topic_namespace, &offered.topic);
         let Some(topic) = topic.filter(|_| view.records_subscriptions()) else { return Ok(()) };

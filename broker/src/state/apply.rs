@@ -128,11 +128,10 @@ fn open_parts(
         index.drop_below(floor.offset);
         retention.raise(floor.index, floor.offset);
     }
-    let arrivals = previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.arrivals));
-    let topics_changed = previous.map_or_else(
-        || Arc::new(watch::Sender::new(applied.index.0)),
-        |previous| Arc::clone(&previous.topics_changed),
-    );
+    let (arrivals, topics_changed) = match previous {
+        Some(previous) => (Arc::clone(&previous.arrivals), Arc::clone(&previous.topics_changed)),
+        None => (Arc::default(), Arc::new(watch::Sender::new(applied.index.0))),
+    };
     let schedule = |families, schedule: &Schedule, previous: Option<&Arc<ScheduleView>>| {
         let notifier = previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.notifier));
         let view = ScheduleView::new(&state, families, notifier);
@@ -163,6 +162,7 @@ fn open_parts(
         digests: Arc::default(),
         applied: Mutex::new(applied),
         topics_changed,
+        oldest_message: Mutex::default(),
         topics_removed: AtomicU64::new(0),
     });
     let apply = BrokerApply {
@@ -225,8 +225,18 @@ impl BrokerApply {
 
     /// Writes all changes up to entry `id` and makes them visible.
     fn commit(&mut self, id: EntryId, effects: &mut Effects) -> Result<(), ApplyError> {
-        let Effects { units, removed, wake, topics_changed, marks, timer, check, floor, trims } =
-            std::mem::take(effects);
+        let Effects {
+            units,
+            removed,
+            wake,
+            topics_changed,
+            changed_queues,
+            marks,
+            timer,
+            check,
+            floor,
+            trims,
+        } = std::mem::take(effects);
         self.machine.forget_queues(&*self.store.state(), &removed, &mut self.batch)?;
         self.machine.flush(&mut self.batch);
         self.batch.set_applied(id);
@@ -277,6 +287,7 @@ impl BrokerApply {
             self.shared.digests.take(&[mark], source);
         }
         self.dispatch.wake(&wake);
+        self.shared.arrivals.wake_queues(changed_queues);
         Ok(())
     }
 

@@ -138,6 +138,7 @@ pub(crate) struct Catalog {
     /// Log index of the last completely applied frame that changed a topic; initially the applied index at open.
     topics_index: u64,
     topics_removed: u64,
+    groups_removed: u64,
     changes: TopicChanges,
 }
 
@@ -267,12 +268,32 @@ impl Catalog {
         self.groups.values().cloned().collect()
     }
 
+    /// Iterates over the groups in the order of their ids, from `first` on.
+    pub(crate) fn groups_from(&self, first: u32) -> impl Iterator<Item = &Arc<SubscriptionGroup>> {
+        self.groups_by_id.range(first..).map(|(_, group)| group)
+    }
+
+    /// Returns the numbers of topics and of groups.
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        (self.topics.len(), self.groups.len())
+    }
+
+    /// Returns the number of topics and groups deleted since the state was opened.
+    pub(crate) fn deletions(&self) -> u64 {
+        self.topics_removed + self.groups_removed
+    }
+
+    pub(crate) fn all_topics(&self) -> impl DoubleEndedIterator<Item = &Arc<Topic>> {
+        self.topics.values()
+    }
+
     pub(crate) fn put_group(&mut self, group: Arc<SubscriptionGroup>) {
         self.groups_by_id.insert(group.id, Arc::clone(&group));
         self.groups.insert(full_name(&group.namespace, &group.name), group);
     }
 
     pub(crate) fn remove_group(&mut self, group: &SubscriptionGroup) {
+        self.groups_removed += 1;
         self.groups_by_id.remove(&group.id);
         self.groups.remove(&full_name(&group.namespace, &group.name));
     }

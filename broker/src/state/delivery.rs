@@ -63,6 +63,8 @@ pub(crate) struct Rules {
 #[derive(Debug, Default)]
 pub(crate) struct Deliveries {
     queues: BTreeMap<ProgressKey, Progress>,
+    /// The subscriptions that have a record or progress, by topic id.
+    by_topic: BTreeSet<(u32, SubscriptionKey)>,
     renewed: BTreeMap<Arc<str>, BTreeSet<(ProgressKey, u64)>>,
     /// (invisible end, queue, queue offset) of each auto-renewed delivery.
     renewals: BTreeSet<(u64, ProgressKey, u64)>,
@@ -94,6 +96,7 @@ impl Deliveries {
             loaded.queues.insert(ProgressKey::decode(&mut KeyReader(key))?, Progress::decode_cursor(value)?);
             Some(())
         })?;
+        loaded.by_topic = loaded.subscriptions().into_iter().map(|(key, _)| (key.topic_id, key)).collect();
         let mut interned = BTreeSet::new();
         load_family(state, IN_FLIGHT, |key, value| {
             let mut reader = KeyReader(key);
@@ -110,6 +113,19 @@ impl Deliveries {
 
     pub(crate) fn progress(&self, key: &ProgressKey) -> Option<&Progress> {
         self.queues.get(key)
+    }
+
+    fn progress_mut(&mut self, key: ProgressKey) -> &mut Progress {
+        self.queues.entry(key).or_insert_with(|| {
+            self.by_topic.insert((key.queue.topic_id, key.subscription()));
+            Progress::default()
+        })
+    }
+
+    /// Returns the subscriptions of a topic, including those that have ended.
+    pub(crate) fn subscriptions_of(&self, topic_id: u32) -> impl Iterator<Item = SubscriptionKey> {
+        let (first, last) = SubscriptionKey::ALL.into_inner();
+        self.by_topic.range((topic_id, first)..=(topic_id, last)).map(|(_, key)| *key)
     }
 
     pub(crate) fn total(&self) -> u64 {
@@ -166,7 +182,7 @@ impl Deliveries {
         if entry.last_attempt {
             self.last_attempts.insert((entry.invisible_end, key, offset));
         }
-        self.queues.entry(key).or_default().insert(offset, entry);
+        self.progress_mut(key).insert(offset, entry);
         self.total += 1;
     }
 
@@ -203,7 +219,7 @@ impl Deliveries {
     }
 
     fn insert_waiting(&mut self, key: ProgressKey, offset: u64, message_group: u64) {
-        self.queues.entry(key).or_default().message_groups.push(offset, message_group);
+        self.progress_mut(key).message_groups.push(offset, message_group);
         self.total_waiting += 1;
     }
 
@@ -382,11 +398,12 @@ impl Deliveries {
         batch: &mut WriteBatch,
         change: impl FnOnce(&mut Progress),
     ) {
-        let progress = self.queues.entry(key).or_default();
+        let progress = self.progress_mut(key);
         let before = progress.cursor;
         change(progress);
-        self.marks.pass(key, before..progress.cursor);
-        batch.put(CURSORS, &key.encode(), &progress.encode_cursor());
+        let (after, value) = (progress.cursor, progress.encode_cursor());
+        self.marks.pass(key, before..after);
+        batch.put(CURSORS, &key.encode(), &value);
     }
 
     /// Moves the cursor to `offset`, lifts its fence and drops the queue's in-flight and waiting messages.
@@ -423,25 +440,36 @@ impl Deliveries {
     /// Drops all progress in a topic.
     pub(crate) fn remove_topic(&mut self, topic_id: u32, batch: &mut WriteBatch) {
         self.kept.remove_topic(topic_id, batch);
-        self.remove_where(&SubscriptionKey::ALL, |key| key.topic_id == topic_id, batch);
+        self.forget_where(&SubscriptionKey::ALL, |key| key.topic_id == topic_id, batch);
+        for key in Vec::from_iter(self.subscriptions_of(topic_id)) {
+            self.remove_subscription(key, batch);
+        }
     }
 
     /// Drops all progress of a group.
     pub(crate) fn remove_group(&mut self, group: GroupRef, batch: &mut WriteBatch) {
-        self.remove_where(&SubscriptionKey::of_group(group), |_| true, batch);
+        self.forget_where(&SubscriptionKey::of_group(group), |_| true, batch);
+        for (key, _) in self.subscriptions_in(SubscriptionKey::of_group(group)) {
+            self.remove_subscription(key, batch);
+        }
     }
 
-    fn remove_where(
+    /// Drops the skips and marks of subscriptions. They can exist without a record or progress.
+    fn forget_where(
         &mut self,
         range: &RangeInclusive<SubscriptionKey>,
         dropped: impl Fn(SubscriptionKey) -> bool,
         batch: &mut WriteBatch,
     ) {
-        self.subscriptions.forget(range, &dropped, batch);
         self.skips.forget(range, &dropped, batch);
         self.marks.forget(range, &dropped, batch);
-        let keys = self.queues.range(ProgressKey::within(range)).map(|(key, _)| *key);
-        for key in keys.filter(|key| dropped(key.subscription())).collect::<Vec<_>>() {
+    }
+
+    fn remove_subscription(&mut self, subscription: SubscriptionKey, batch: &mut WriteBatch) {
+        self.by_topic.remove(&(subscription.topic_id, subscription));
+        self.subscriptions.forget(subscription, batch);
+        let keys = self.queues.range(ProgressKey::within(&(subscription..=subscription)));
+        for key in Vec::from_iter(keys.map(|(key, _)| *key)) {
             self.settle_below(key, u64::MAX, batch);
             self.queues.remove(&key);
             batch.delete(CURSORS, &key.encode());

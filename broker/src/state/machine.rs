@@ -82,6 +82,8 @@ pub(crate) struct Effects {
     pub wake: BTreeSet<u32>,
     /// Whether a topic was created, updated or deleted.
     pub topics_changed: bool,
+    /// The queues of those topics, whose pulls must be woken.
+    pub changed_queues: Vec<QueueId>,
     /// Requests for a digest of the state after this frame.
     pub marks: Vec<DigestMarkCommand>,
     /// Earliest due time of the new delayed messages.

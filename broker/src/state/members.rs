@@ -1,6 +1,7 @@
 //! The members of each consumer group that consumes over the remoting protocol, with their subscriptions.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use mq_protocol::cluster::{ConsumerRegistration, ConsumerSubscription};
@@ -86,6 +87,8 @@ struct Group {
 pub(crate) struct Members {
     /// No group is empty.
     groups: BTreeMap<GroupRef, Group>,
+    /// The number of members of each group that subscribe to a topic, by its name.
+    subscribers: BTreeMap<(String, GroupRef), usize>,
     bytes: usize,
     /// Counts changes since the state was opened. It differs between nodes, so apply never reads it.
     revision: u64,
@@ -107,6 +110,16 @@ impl Members {
     /// Iterates over the members of a group in the order of their ids.
     pub(crate) fn of(&self, group: GroupRef) -> impl Iterator<Item = &Arc<Member>> {
         self.groups.get(&group).into_iter().flat_map(|group| group.members.values())
+    }
+
+    /// Iterates over the groups of which a member subscribes to a topic.
+    pub(crate) fn groups_of(&self, topic: &str) -> impl Iterator<Item = GroupRef> {
+        let bound = |number| (topic.to_owned(), GroupRef { id: number, incarnation: number });
+        self.subscribers.range(bound(0)..=bound(u32::MAX)).map(|((_, group), _)| *group)
+    }
+
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// Returns the current revision, and the groups with members that changed after `revision`.
@@ -170,13 +183,28 @@ impl Members {
 
     fn insert(&mut self, group: GroupRef, member: Member, is_change: bool) {
         self.bytes += weight(&member.client_id, &member.registration);
-        let group = self.groups.entry(group).or_default();
+        for subscription in &member.registration.subscriptions {
+            *self.subscribers.entry((subscription.topic.clone(), group)).or_default() += 1;
+        }
+        let entry = self.groups.entry(group).or_default();
         if is_change {
             self.revision += 1;
-            group.revision = self.revision;
+            entry.revision = self.revision;
         }
-        if let Some(old) = group.members.insert(member.client_id.clone(), Arc::new(member)) {
-            self.bytes -= weight(&old.client_id, &old.registration);
+        if let Some(old) = entry.members.insert(member.client_id.clone(), Arc::new(member)) {
+            self.discount(group, &old);
+        }
+    }
+
+    fn discount(&mut self, group: GroupRef, member: &Member) {
+        self.bytes -= weight(&member.client_id, &member.registration);
+        for subscription in &member.registration.subscriptions {
+            if let Entry::Occupied(mut count) = self.subscribers.entry((subscription.topic.clone(), group)) {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
         }
     }
 
@@ -184,12 +212,12 @@ impl Members {
         let Some(entry) = self.groups.get_mut(&group) else { return };
         let Some(old) = entry.members.remove(client_id) else { return };
         batch.delete(META, &key(group, client_id));
-        self.bytes -= weight(client_id, &old.registration);
         self.revision += 1;
         entry.revision = self.revision;
         if entry.members.is_empty() {
             self.groups.remove(&group);
         }
+        self.discount(group, &old);
     }
 
     pub(super) fn remove_group(&mut self, group: GroupRef, batch: &mut WriteBatch) {

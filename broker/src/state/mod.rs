@@ -19,7 +19,7 @@ pub(crate) mod handovers;
 pub(crate) mod keys;
 mod locks;
 mod machine;
-mod members;
+pub(crate) mod members;
 mod message;
 pub(crate) mod needs;
 mod pins;

@@ -1,5 +1,6 @@
 //! Read access to a broker group's state.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +19,7 @@ use super::catalog::{Catalog, ChangedTopics, SubscriptionGroup, Topic};
 use super::delivery::Deliveries;
 use super::dispatch::Arrivals;
 use super::handovers::Handovers;
-use super::keys::{ProgressKey, SubscriptionKey};
+use super::keys::{GroupRef, ProgressKey, SubscriptionKey};
 use super::locks;
 use super::members::{Member, Members};
 use super::needs::{self, Needs};
@@ -60,6 +61,8 @@ pub(crate) struct Shared {
     pub topics_changed: Arc<watch::Sender<u64>>,
     /// Number of topic deletions written since the state was opened.
     pub topics_removed: AtomicU64,
+    /// The physical offset, queue and queue offset of the oldest message when it was last searched for.
+    pub oldest_message: Mutex<Option<(LogOffset, QueueId, u64)>>,
 }
 
 impl Shared {
@@ -139,6 +142,20 @@ impl StateView {
     #[must_use]
     pub fn groups(&self) -> Vec<Arc<SubscriptionGroup>> {
         self.shared().catalog.read().groups()
+    }
+
+    /// Returns up to `max` subscription groups in the order of their ids, from `first` on.
+    pub(crate) fn groups_from(&self, first: u32, max: usize) -> Vec<Arc<SubscriptionGroup>> {
+        self.shared().catalog.read().groups_from(first).take(max).cloned().collect()
+    }
+
+    /// Returns the groups that subscribe or have subscribed to a topic, or have a member that does, in the order of their ids.
+    pub(crate) fn groups_of(&self, topic: &Topic) -> Vec<Arc<SubscriptionGroup>> {
+        let shared = self.shared();
+        let mut groups: BTreeSet<_> = shared.members.read().groups_of(&topic.name).collect();
+        groups.extend(shared.deliveries.lock().subscriptions_of(topic.id).map(|key| key.group));
+        let resolve = |key: GroupRef| self.group_by_id(key.id).filter(|group| group.key() == key);
+        groups.into_iter().filter_map(resolve).collect()
     }
 
     /// Returns the remoting clients of a consumer group, sorted by id.
@@ -292,6 +309,16 @@ impl StateView {
     /// Returns all subscriptions by group id and topic id, including those that have ended.
     pub(crate) fn subscriptions(&self) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, SubscriptionState)> {
         let subscriptions = self.shared().deliveries.lock().subscriptions();
+        self.resolve_all(subscriptions)
+    }
+
+    /// Like [`Self::subscriptions`], for one group.
+    pub(crate) fn subscriptions_of(
+        &self,
+        group: &SubscriptionGroup,
+    ) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, SubscriptionState)> {
+        let subscriptions =
+            self.shared().deliveries.lock().subscriptions_in(SubscriptionKey::of_group(group.key()));
         self.resolve_all(subscriptions)
     }
 

@@ -131,7 +131,7 @@ async fn an_outage_blocks_first_use_only_where_order_is_at_stake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_create_at_most_10_000_groups() {
+async fn clients_create_at_most_100_000_groups() {
     let (_env, configs, brokers) = started(1).await;
     put_topic(&configs[0], "t", v2::MessageType::Normal).await;
     let group = brokers[0].groups().only().expect("one group");
@@ -141,7 +141,7 @@ async fn clients_create_at_most_10_000_groups() {
         let body = SubscriptionGroupCommand { action, name, ..Default::default() }.encode_to_vec();
         EncodedItem::new(command::SUBSCRIPTION_GROUP, 0, command::VERSION, &[&body])
     };
-    for numbers in Vec::from_iter(0..9_999).chunks(500) {
+    for numbers in Vec::from_iter(0..99_999).chunks(5_000) {
         let deadline = Instant::now() + DEADLINE;
         group.raft.propose(term, numbers.iter().map(create).collect(), deadline).await.expect("committed");
     }

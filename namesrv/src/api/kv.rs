@@ -59,14 +59,14 @@ pub(super) fn check_namespace(namespace: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Validates the values that become part of remoting routes, where a malformed one would break every client.
-fn check_value(namespace: &str, value: &[u8]) -> Result<(), NameError> {
-    let check = match namespace {
-        routes::STABLE_ADDRESSES => host_port::check_destination,
-        routes::ORDER_TOPICS => routes::check_order_config,
-        _ => return Ok(()),
+/// Validates quotas, and the values that become part of remoting routes, where a malformed one would break every client.
+fn check_value(namespace: &str, key: &str, value: &[u8]) -> Result<(), NameError> {
+    let checked = match namespace {
+        routes::STABLE_ADDRESSES => host_port::check_destination(&String::from_utf8_lossy(value)),
+        routes::ORDER_TOPICS => routes::check_order_config(&String::from_utf8_lossy(value)),
+        mq_protocol::quota::NAMESPACE => mq_protocol::quota::decode(key, value).map(drop),
+        _ => Ok(()),
     };
-    let checked = check(&String::from_utf8_lossy(value));
     checked.map_err(|problem| NameError::BadRequest(format!("invalid value in {namespace}: {problem}")))
 }
 
@@ -91,7 +91,7 @@ impl KvApi {
         if size > VALUE_MAX {
             return Err(NameError::TooLarge { value: size as u64, limit: VALUE_MAX as u64 });
         }
-        command.value.iter().try_for_each(|value| check_value(&command.namespace, value))?;
+        command.value.iter().try_for_each(|value| check_value(&command.namespace, &command.key, value))?;
         match self.node.leader(context).await? {
             Leader::Remote(channel) => await_forwarded(context, forward(KvClient::new(channel))).await,
             Leader::Local(term) => {
@@ -184,7 +184,11 @@ fn change_response(
         Outcome::Applied => Ok(true),
         Outcome::Unchanged => Ok(false),
         Outcome::Mismatch => Err(NameError::RevisionMismatch { revision: key_revision }),
-        Outcome::Full => Err(NameError::Full { keys: KEYS_MAX as u64, bytes: BYTES_MAX as u64 }),
+        Outcome::Full => {
+            let error = NameError::Full { keys: KEYS_MAX as u64, bytes: BYTES_MAX as u64 };
+            mq_node::health::Limit::KeyValueStore.reached(&error);
+            Err(error)
+        }
         Outcome::Unspecified => return Err(NameError::Unknown("the state machine returned no result")),
     };
     let current = present.then_some(KvEntry { namespace, key, value, revision: key_revision, created });

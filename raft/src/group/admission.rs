@@ -9,12 +9,12 @@ use mq_protocol::feature_level::EARLY_SEAL;
 use mq_store::item::EncodedItem;
 use mq_store::{LogEntry, Term};
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::RaftGroup;
 use crate::context::Running;
 use crate::error::{Lost, ProposeError};
-use crate::proposer::{Claim, ProposalRequest, Proposed, has_quorum};
+use crate::proposer::{Claim, ProposalRequest, Proposed, Source, has_quorum};
 
 impl RaftGroup {
     /// Returns whether the CPUs were the limit when this member last proposed a frame.
@@ -35,11 +35,29 @@ impl RaftGroup {
         items: Vec<EncodedItem>,
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
+        self.check_capacity()?;
+        self.propose_ignoring_capacity(term, items, deadline).await
+    }
+
+    /// Like [`Self::propose`], but takes turns with the proposals of other sources, and lets those without one go first.
+    #[doc(hidden)]
+    pub async fn propose_from(
+        &self,
+        source: u64,
+        term: Term,
+        items: Vec<EncodedItem>,
+        deadline: Instant,
+    ) -> Result<Proposed, ProposeError> {
+        self.check_capacity()?;
+        self.enqueue(Some(source), term, items, 0, deadline).await
+    }
+
+    fn check_capacity(&self) -> Result<(), ProposeError> {
         self.inner.cx.endpoint.capacity.get().map_or(Ok(()), |capacity| capacity.propose())?;
         if let Some(running) = self.inner.cx.running().filter(|_| self.inner.cx.leadership.borrow().ready) {
             crate::witness::check_space(&self.inner.cx.endpoint, &running)?;
         }
-        self.propose_ignoring_capacity(term, items, deadline).await
+        Ok(())
     }
 
     /// Proposes independent items in order, in as many frames as they need, and returns the result of each.
@@ -90,7 +108,7 @@ impl RaftGroup {
         items: Vec<EncodedItem>,
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
-        self.propose_with_flags(term, items, 0, deadline).await
+        self.enqueue(None, term, items, 0, deadline).await
     }
 
     /// Like [`Self::propose_ignoring_capacity`], but seals the open segment on every member: the frame starts a new one.
@@ -105,11 +123,12 @@ impl RaftGroup {
         if level < EARLY_SEAL {
             return Err(ProposeError::FeatureLevel { required: EARLY_SEAL, level });
         }
-        self.propose_with_flags(term, items, LogEntry::STARTS_SEGMENT, deadline).await
+        self.enqueue(None, term, items, LogEntry::STARTS_SEGMENT, deadline).await
     }
 
-    async fn propose_with_flags(
+    async fn enqueue(
         &self,
+        source: Source,
         term: Term,
         items: Vec<EncodedItem>,
         flags: u8,
@@ -123,17 +142,10 @@ impl RaftGroup {
             return Err(ProposeError::TooLarge { value, limit });
         }
         self.check_load(&running)?;
-        let admitted = self.inner.uncommitted.admit(bytes as u64)?;
         let (response, outcome) = oneshot::channel();
         let claim = Claim::default();
-        let request = ProposalRequest { term, items, bytes, flags, admitted, response, claim: claim.clone() };
-        running.requests.try_send(request).map_err(|e| match e {
-            mpsc::error::TrySendError::Full(_) => {
-                let limit = self.inner.cx.config.limits.waiting_calls as u64;
-                ProposeError::Busy { what: "queued proposals", value: limit, limit }
-            }
-            mpsc::error::TrySendError::Closed(_) => ProposeError::Stopped,
-        })?;
+        let request = ProposalRequest { term, items, bytes, flags, response, claim: claim.clone() };
+        running.pending.push(source, request)?;
         self.inner.linger.arrived();
         self.outcome(&running, &claim, outcome, deadline).await
     }
@@ -155,15 +167,15 @@ impl RaftGroup {
         if result.is_err() {
             if claim.take() {
                 return Err(if self.has_quorum(running) {
-                    self.backlog_error()
+                    backlog_error(running)
                 } else {
-                    self.quorum_error()
+                    self.quorum_error(running)
                 });
             }
             result = tokio::time::timeout_at(deadline.into(), outcome).await;
         }
         match result {
-            Ok(Ok(Err(ProposeError::NoQuorum))) => Err(self.quorum_error()),
+            Ok(Ok(Err(ProposeError::NoQuorum))) => Err(self.quorum_error(running)),
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(ProposeError::Unknown(Lost::Stopped)),
             // It is in a frame, which may still be stored.
@@ -171,20 +183,15 @@ impl RaftGroup {
         }
     }
 
-    fn backlog_error(&self) -> ProposeError {
-        let what = "earlier writes did not commit in time; a disk or the network is slow";
-        ProposeError::Busy { what, value: self.inner.uncommitted.bytes(), limit: 0 }
-    }
-
     /// Reports overload rather than quorum loss if acknowledgements still arrive, only later than the lease
     /// allows.
-    fn quorum_error(&self) -> ProposeError {
+    fn quorum_error(&self, running: &Running) -> ProposeError {
         let lease = self.inner.cx.config.timers.election_max;
-        if !self.inner.uncommitted.acknowledged_within(lease) {
+        if !running.pending.acknowledged_within(lease) {
             return ProposeError::NoQuorum;
         }
         let what = "the other members acknowledge writes too slowly";
-        ProposeError::Busy { what, value: self.inner.uncommitted.bytes(), limit: 0 }
+        ProposeError::Busy { what, value: running.pending.bytes(), limit: 0 }
     }
 
     fn has_quorum(&self, running: &Running) -> bool {
@@ -210,7 +217,7 @@ impl RaftGroup {
             return Err(ProposeError::NotLeader { leader: None });
         }
         if !self.has_quorum(&running) {
-            return Err(self.quorum_error());
+            return Err(self.quorum_error(&running));
         }
         Ok(running)
     }
@@ -234,4 +241,9 @@ impl RaftGroup {
         }
         Ok(())
     }
+}
+
+fn backlog_error(running: &Running) -> ProposeError {
+    let what = "earlier writes did not commit in time; a disk or the network is slow";
+    ProposeError::Busy { what, value: running.pending.bytes(), limit: 0 }
 }

@@ -37,7 +37,6 @@ use crate::network::local::Local;
 use crate::server::transport::Transport;
 use crate::snapshot::offers::Offers;
 use crate::snapshot::progress::Transfers;
-use crate::uncommitted::Uncommitted;
 use crate::view::{GroupState, GroupStatusView, Leadership};
 use crate::{read, status};
 
@@ -67,7 +66,6 @@ pub(crate) struct Inner {
     leader_restore: bool,
     retention: RetentionFloor,
     make_apply: MakeApply,
-    uncommitted: Arc<Uncommitted>,
     linger: Arc<Linger>,
     cpu_bound: Arc<AtomicBool>,
     /// Serializes start, restart in place and stop.
@@ -157,7 +155,6 @@ impl RaftGroup {
         };
         crate::recovery::first_start::check(&cx).await?;
         let inner = Arc::new(Inner {
-            uncommitted: Uncommitted::new(cx.config.limits.uncommitted_bytes as u64),
             linger: Arc::default(),
             cpu_bound: Arc::default(),
             deps,
@@ -264,9 +261,9 @@ impl RaftGroup {
         {
             view.waiting_for = reason;
         }
-        view.uncommitted_bytes = inner.uncommitted.bytes();
+        view.uncommitted_bytes = running.as_ref().map_or(0, |running| running.pending.bytes());
         view.transfers = inner.cx.transfers.views();
-        view.uncommitted_bytes_max = inner.uncommitted.window();
+        view.uncommitted_bytes_max = cx.config.limits.uncommitted_bytes as u64;
         view.unflushed_bytes = running.map_or(0, |running| running.log.unflushed_bytes());
         if let Some(fatal) = inner.cx.fatal.get() {
             (view.state, view.stopped_by) = (GroupState::Stopped, fatal.to_string());

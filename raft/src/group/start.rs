@@ -7,7 +7,7 @@ use std::time::Duration;
 use mq_store::{CommitLog, GroupMeta, LogIndex, StateStore, StoreError};
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::Inner;
 use crate::apply::{Apply, ApplyDeps};
@@ -20,7 +20,7 @@ use crate::error::{ApplyError, IdentityMismatch, StartError};
 use crate::log::storage::LogStorage;
 use crate::log::{open_log, repair, vote};
 use crate::membership::feature_level::{AppliedLevel, check_supported};
-use crate::proposer::Proposer;
+use crate::proposer::{Pending, Proposer};
 use crate::replication::Network;
 use crate::snapshot::{purge, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
@@ -113,28 +113,27 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
             Err(error) => return Err(raft_error(error)),
         }
     }
-    let (requests, receiver) = mpsc::channel(inner.cx.config.limits.waiting_calls);
+    let pending = Pending::new(inner.cx.config.limits.clone());
     let meta = inner.cx.endpoint.bootstrap.meta();
     let body_limit = (meta.frame_limit as usize).saturating_sub(FRAME_OVERHEAD);
     let proposer = Proposer {
         raft: raft.clone(),
         log: log.clone(),
         clock: inner.clock.clone(),
-        limits: inner.cx.config.limits.clone(),
-        uncommitted: inner.uncommitted.clone(),
+        pending: pending.clone(),
         linger: inner.linger.clone(),
         cpu_bound: inner.cpu_bound.clone(),
         body_limit,
         lease: inner.cx.config.timers.election_max,
         max_delay: inner.cx.config.timers.heartbeat,
     };
-    inner.spawn_running(proposer.run(receiver));
+    inner.spawn_running(proposer.run());
     spawn_tasks(inner, &raft, &log, me, checkpoints, marker);
     let required_level = apply.required_level;
     inner.cx.set_running(Running {
         raft,
         log,
-        requests,
+        pending,
         apply: tokio::sync::Mutex::new(apply),
         body_limit,
         state,

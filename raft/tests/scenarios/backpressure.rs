@@ -1,4 +1,4 @@
-//! Backpressure when senders are ten times faster than the disks.
+//! Backpressure and fairness when senders are faster than the disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::support::simulated;
 /// Throughput of each disk.
 const DISK_BYTES_PER_SECOND: u64 = 4 << 20;
 const BODY_LEN: usize = 32 << 10;
-const SENDERS: u64 = 256;
-/// Time for the admission window to adapt to the disks.
+const SENDERS: u64 = 1_024;
+/// Time for the window to adapt to the disks.
 const WARM_UP: Duration = Duration::from_secs(3);
 const RUN_TIME: Duration = Duration::from_secs(10);
 /// A broker's longest wait for a commit.
@@ -39,7 +39,7 @@ impl Hook for SlowDisk {
 
 #[derive(Default)]
 struct Outcomes {
-    offered: AtomicU64,
+    latencies: Mutex<Vec<Duration>>,
     busy: AtomicU64,
     late_errors: Mutex<Vec<ProposeError>>,
     acknowledged: Mutex<BTreeSet<u64>>,
@@ -54,12 +54,14 @@ async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64
         }
         body[..8].copy_from_slice(&number.to_le_bytes());
         let items = vec![EncodedItem::new(1, 0, 1, &[&body])];
-        outcomes.offered.fetch_add(1, Ordering::Relaxed);
-        match group.propose(term, items, Instant::now() + COMMIT_TIMEOUT).await {
-            Ok(_) => drop(outcomes.acknowledged.lock().insert(number)),
+        let sent_at = Instant::now();
+        match group.propose_from(1, term, items, sent_at + COMMIT_TIMEOUT).await {
+            Ok(_) => {
+                outcomes.acknowledged.lock().insert(number);
+                outcomes.latencies.lock().push(sent_at.elapsed());
+            }
             Err(error @ ProposeError::Busy { .. }) if error.certainly_not_stored() => {
                 outcomes.busy.fetch_add(1, Ordering::Relaxed);
-                // Offer ten times the disk throughput, not as much as this machine can reject.
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             Err(error) => {
@@ -80,8 +82,26 @@ async fn send(group: RaftGroup, term: Term, outcomes: Arc<Outcomes>, sender: u64
     }
 }
 
+/// Makes small proposals beside the flood, as another source and as commands in turn, and returns the sorted latencies.
+async fn propose_quietly(group: RaftGroup, term: Term, started_at: Instant) -> Vec<Duration> {
+    tokio::time::sleep(WARM_UP).await;
+    let mut latencies = Vec::new();
+    for is_command in [true, false].into_iter().cycle().take_while(|_| started_at.elapsed() < RUN_TIME) {
+        let (items, sent_at) = (vec![EncodedItem::new(1, 0, 1, &[b"quiet"])], Instant::now());
+        let result = match is_command {
+            true => group.propose(term, items, sent_at + COMMIT_TIMEOUT).await,
+            false => group.propose_from(2, term, items, sent_at + COMMIT_TIMEOUT).await,
+        };
+        result.expect("only the flood is rejected");
+        latencies.push(sent_at.elapsed());
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    latencies.sort();
+    latencies
+}
+
 /// Every rejection is `Busy` and precedes the proposal, memory stays within the limits, the leader does not
-/// change, and every acknowledged item reaches every member.
+/// change, every acknowledged item reaches every member, and other proposals overtake the flood.
 #[apply(simulated!)]
 async fn overload_is_rejected_as_busy_and_loses_nothing() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -94,31 +114,30 @@ async fn overload_is_rejected_as_busy_and_loses_nothing() {
     let (outcomes, started_at) = (Arc::new(Outcomes::default()), Instant::now());
     let senders = (0..SENDERS)
         .map(|sender| send(cluster.group(leader).clone(), term, outcomes.clone(), sender, started_at));
-    let senders = futures::future::join_all(senders);
+    let quiet = propose_quietly(cluster.group(leader).clone(), term, started_at);
+    let senders = futures::future::join(futures::future::join_all(senders), quiet);
     tokio::pin!(senders);
     let limits = Limits::default();
-    let mut min_window = u64::MAX;
-    while tokio::time::timeout(Duration::from_millis(100), &mut senders).await.is_err() {
+    let quiet = loop {
+        if let Ok((_, quiet)) = tokio::time::timeout(Duration::from_millis(100), &mut senders).await {
+            break quiet;
+        }
         for id in 1..=3 {
             let status = cluster.group(id).status();
             assert_eq!(status.term, term, "the leader does not change");
             assert!(status.uncommitted_bytes <= limits.uncommitted_bytes as u64, "{status:?}");
             assert!(status.unflushed_bytes <= limits.unflushed_bytes + limits.follower_bytes, "{status:?}");
-            if id == leader {
-                min_window = min_window.min(status.uncommitted_bytes_max);
-            }
         }
-    }
+    };
     slow.enabled.store(false, Ordering::Relaxed);
-    let (offered, busy) = (outcomes.offered.load(Ordering::Relaxed), outcomes.busy.load(Ordering::Relaxed));
+    let (busy, mut latencies) = (outcomes.busy.load(Ordering::Relaxed), outcomes.latencies.lock().clone());
+    latencies.sort();
+    let median = latencies[latencies.len() / 2];
     let (acknowledged, unknown) = (outcomes.acknowledged.lock().clone(), outcomes.unknown.lock().clone());
     let sent = acknowledged.len() as u64;
-    println!(
-        "{offered} offered, {sent} acknowledged, {busy} busy, {} unknown, window {min_window}",
-        unknown.len()
-    );
-    assert!(busy > 0, "no overload");
-    assert!(offered >= 5 * sent, "{offered} offered, {sent} acknowledged: no overload");
+    println!("{sent} acknowledged in {median:?}, {busy} busy, {} unknown; quiet {quiet:?}", unknown.len());
+    assert!(busy >= 4 * sent, "{busy} busy, {sent} acknowledged: no overload");
+    assert!(10 * quiet[quiet.len() / 2] <= median && 4 * quiet[quiet.len() * 9 / 10] <= median);
     assert!(sent * BODY_LEN as u64 >= DISK_BYTES_PER_SECOND, "only {sent} acknowledged");
     let late_errors = outcomes.late_errors.lock().clone();
     assert!(
@@ -127,7 +146,6 @@ async fn overload_is_rejected_as_busy_and_loses_nothing() {
         late_errors.len(),
         late_errors.first()
     );
-    assert!(min_window < 8 << 20, "the window adapted: {min_window}");
 
     let last = cluster.propose_anywhere(b"afterwards").await;
     assert_eq!(last.id.term, term, "the leader did not change");

@@ -119,6 +119,7 @@ impl Link {
         let permit = Arc::clone(&self.0.budget.responses).try_acquire_many_owned(len as u32).ok();
         if permit.is_none() && *self.0.backlog.borrow() > FREE_BYTES && !self.0.aborted.is_cancelled() {
             tracing::warn!("disconnected a remoting client that does not read its responses");
+            self.0.budget.report(super::Exhausted::Responses);
             self.abort();
         }
         let mut state = self.0.state.lock();

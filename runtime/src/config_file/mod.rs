@@ -26,6 +26,8 @@ use serde::de::DeserializeOwned;
 pub use change::{check_key, with_value};
 pub use error::ConfigError;
 pub use schema::Key;
+#[doc(hidden)]
+pub use units::parse_bytes;
 
 use merge::Document;
 

@@ -41,6 +41,12 @@ impl Unit {
     }
 }
 
+/// Parses a number of bytes, with or without a unit.
+#[doc(hidden)]
+pub fn parse_bytes(text: &str) -> Result<u64, String> {
+    text.parse().or_else(|_| Unit::Bytes.parse(text))
+}
+
 /// Returns a size in bytes as an exact fraction. `bytesize` parses only the unit, because it would round the number.
 fn parse_size(text: &str) -> Option<(u128, u128)> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);

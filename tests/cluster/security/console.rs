@@ -93,6 +93,7 @@ fn console_follows_the_access_rules() {
         .map(|name| Some(row(name)?.matches("broker-").count()));
     assert_eq!(copies, [Some(3), Some(1), None, None, None]);
     pages_have_each_message_once(&cluster, &admin);
+    quota_limits_a_user(&cluster, &admin);
     changes_are_guarded(&cluster, &admin);
     for words in [
         "tenant change PutTopic own-new",
@@ -154,6 +155,26 @@ fn pages_have_each_message_once(cluster: &Cluster, admin: &Browser) {
     {
         admin.expect(400, &format!("/messages?topic=own-fifo&{query}"));
     }
+}
+
+fn quota_limits_a_user(cluster: &Cluster, admin: &Browser) {
+    admin.expect(400, "POST /quota kind=group&name=own-readers&bytes=1");
+    admin.expect(303, "POST /quota kind=user&name=tenant&messages=1&bytes=1");
+    assert!(admin.expect(200, "/quotas").contains(">tenant</th>"));
+    wait_until("the user's quota rejects a send", || {
+        let system =
+            message!(v2::SystemProperties { message_id: format!("01{:032X}", mq_runtime::random::u64()) });
+        let one = message!(v2::Message { topic: resource("own"), system_properties: system, body: "x" });
+        let send = messaging("SendMessage", v2::SendMessageRequest { messages: vec![one] });
+        let reply = block_on(async {
+            let mut connection = Connection::new(&admin.transport, &cluster.address("b1", "client"));
+            connection.call(Some(&User::named("tenant")), &send).await
+        });
+        reply.detail.contains("exceeds its quota")
+    });
+    admin.expect(400, "POST /quota/delete kind=user&name=tenant");
+    admin.expect(303, "POST /quota/delete kind=user&name=tenant&confirm=1");
+    assert!(admin.expect(200, "/quotas").contains("No quotas"));
 }
 
 fn changes_are_guarded(cluster: &Cluster, admin: &Browser) {
@@ -239,6 +260,9 @@ fn tenant_is_confined(tenant: &Browser) {
         "POST /user/rule user=tenant&resource=*&decision=Allow&All=1",
         "POST /user/rule/delete user=tenant&resource=Topic:own*&confirm=1",
         "POST /setting key=permission&value=4&confirm=1",
+        "/quotas",
+        "POST /quota kind=user&name=tenant&messages=1000",
+        "POST /quota/delete kind=user&name=tenant&confirm=1",
     ] {
         assert!(!tenant.expect(403, request).contains("confidential"), "{request}");
     }

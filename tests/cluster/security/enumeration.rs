@@ -100,7 +100,7 @@ impl Kind {
         let services = match self {
             Self::Client => "MessagingService QueueSharing",
             Self::BrokerApi => {
-                "MessagingService QueueSharing BrokerAdmin ClockAdmin PlacementAdmin Forwarding MemberAdmin \
+                "MessagingService QueueSharing BrokerAdmin ClockAdmin PlacementAdmin Forwarding Multiplexing MemberAdmin \
                  MessageAdmin ClientAdmin SettingsAdmin SubscriptionAdmin HandoverAdmin Backup"
             }
             Self::NameApi => {

@@ -139,6 +139,7 @@ fn broker_rpcs(offset: u64) -> Rows {
         (Node, rpc(&admin("CheckTransaction"), message!(c::CheckTransactionRequest { topic: "orders" }))),
         (Node, rpc(&admin("ConfirmDeliveries"), ())),
         (Node, rpc("Forwarding/Forward", message!(forward::ForwardRequest { operation: route }))),
+        (Node, rpc("Multiplexing/Multiplex", message!(forward::MultiplexRequest { id: 1_u64 }))),
     ]
 }
 

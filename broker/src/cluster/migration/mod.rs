@@ -6,10 +6,8 @@ mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use mq_protocol::cluster::kv_client::KvClient;
-use mq_protocol::cluster::{KvEntry, ListKvRequest, ListKvResponse};
 use mq_protocol::names::RETRY_PREFIX;
 use mq_remoting::listings::Route;
 use mq_remoting::migration::{Migration, STATE};
@@ -22,13 +20,12 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::cluster::kv::{self, list};
 use crate::cluster::routes::NameServers;
-use crate::model::ErrorCode;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Sends to an ordered topic fail until its next stage is published.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(250);
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// A client waits 3 s for its assignment.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -72,8 +69,7 @@ impl MigrationView {
     }
 
     async fn refresh(&self, servers: &NameServers, revision: &mut Option<u64>) -> Result<(), String> {
-        let request = ListKvRequest { namespace: STATE.to_owned(), limit: 1, ..ListKvRequest::default() };
-        let latest = Some(page(servers, &request).await?.revision);
+        let latest = Some(kv::revision(servers, STATE).await?);
         if latest == *revision {
             return Ok(());
         }
@@ -145,26 +141,4 @@ async fn call(peer: &Peer, request: Frame) -> Result<Frame, String> {
 
 async fn query<T: DeserializeOwned>(peer: &Peer, request: Frame) -> Result<T, String> {
     fastjson::parse(&String::from_utf8_lossy(&call(peer, request).await?.body))
-}
-
-/// Reads one revision of a namespace of the key-value store.
-pub(crate) async fn list(servers: &NameServers, namespace: &str) -> Result<Vec<KvEntry>, String> {
-    let mut request = ListKvRequest { namespace: namespace.to_owned(), ..ListKvRequest::default() };
-    let mut entries = Vec::new();
-    loop {
-        let response = page(servers, &request).await?;
-        entries.extend(response.entries);
-        let Some(last) = entries.last().filter(|_| response.more) else { return Ok(entries) };
-        (request.after_namespace, request.after_key) = (last.namespace.clone(), last.key.clone());
-        request.revision = response.revision;
-    }
-}
-
-async fn page(servers: &NameServers, request: &ListKvRequest) -> Result<ListKvResponse, String> {
-    let send = |channel| async move { KvClient::new(channel).list_kv(request.clone()).await };
-    let mut response = servers.try_request(Instant::now() + READ_TIMEOUT, send).await?;
-    match response.result.take() {
-        Some(result) if result.code != ErrorCode::Ok as i32 => Err(result.message),
-        _ => Ok(response),
-    }
 }

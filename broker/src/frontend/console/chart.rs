@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use maud::{Markup, html};
 
-use super::history::{SPAN, STALE, Sample};
+use super::history::{SPAN, Sample};
 use super::widgets::count;
 
 /// The number of series that the style sheet has colours for.
@@ -14,23 +14,32 @@ pub(super) const SERIES_MAX: usize = 5;
 const STEPS: u32 = 4;
 const SPARKLINE_SPAN: Duration = Duration::from_secs(120);
 
-type Point = (Instant, u64);
+/// A time, a value, and the time after which the next point is missing.
+type Point = (Instant, u64, Instant);
 
 pub(super) struct Series {
     pub label: String,
     pub points: Vec<Point>,
 }
 
+fn lag_point(sample: &Sample) -> Point {
+    (sample.time, sample.lag, sample.stale_at())
+}
+
 impl Series {
     pub(super) fn lag(label: String, samples: &[Sample]) -> Self {
-        Self { label, points: samples.iter().map(|sample| (sample.time, sample.lag)).collect() }
+        Self { label, points: samples.iter().map(lag_point).collect() }
     }
 
     /// Returns the increase per second of a counter.
     pub(super) fn rate(label: &str, samples: &[Sample], counter: fn(&Sample) -> u64) -> Self {
         let rate = |pair: &[Sample]| {
             let increase = counter(&pair[1]).saturating_sub(counter(&pair[0])) as f64;
-            (pair[1].time, (increase / (pair[1].time - pair[0].time).as_secs_f64()).round() as u64)
+            (
+                pair[1].time,
+                (increase / (pair[1].time - pair[0].time).as_secs_f64()).round() as u64,
+                pair[1].stale_at(),
+            )
         };
         Self { label: label.to_owned(), points: samples.windows(2).map(rate).collect() }
     }
@@ -47,11 +56,11 @@ impl Scale {
     /// Returns the path through the points, which is interrupted where samples are missing. `closed` makes it an area.
     fn path(&self, points: &[Point], closed: bool) -> String {
         let age = |time: Instant| self.end.saturating_duration_since(time);
-        let visible = &points[points.partition_point(|(time, _)| age(*time) > self.span)..];
+        let visible = &points[points.partition_point(|(time, ..)| age(*time) > self.span)..];
         let x = |time| 1_000.0 * (1.0 - age(time).as_secs_f64() / self.span.as_secs_f64());
         let mut path = String::new();
-        for run in visible.chunk_by(|a, b| b.0 - a.0 < STALE) {
-            for (index, (time, value)) in run.iter().enumerate() {
+        for run in visible.chunk_by(|a, b| b.0 < a.2) {
+            for (index, (time, value, _)) in run.iter().enumerate() {
                 let y = 1_000.0 * (1.0 - *value as f64 / self.top as f64);
                 let _ = write!(path, "{}{:.0} {y:.0}", if index == 0 { 'M' } else { 'L' }, x(*time));
             }
@@ -94,7 +103,7 @@ pub(super) fn lines(description: &str, series: &[Series]) -> Markup {
         return html! { p.chart-empty { "Collecting the first samples\u{2026}" } };
     };
     // Ends at the latest sample, unless sampling has stalled.
-    let end = if last.elapsed() < STALE { last } else { Instant::now() };
+    let end = if points().any(|point| Instant::now() < point.2) { last } else { Instant::now() };
     let span = [16, 8, 4, 2].map(|part| SPAN / part).into_iter().find(|span| *span >= end - first);
     let step = step(points().map(|point| point.1).max().unwrap_or(0));
     let scale = Scale { end, span: span.unwrap_or(SPAN), top: step * u64::from(STEPS) };
@@ -130,8 +139,8 @@ pub(super) fn lines(description: &str, series: &[Series]) -> Markup {
 /// Draws the recent lag in the space of a table cell.
 pub(super) fn sparkline(samples: &[Sample]) -> Markup {
     let recent = samples.iter().filter(|sample| sample.time.elapsed() <= SPARKLINE_SPAN);
-    let points: Vec<_> = recent.map(|sample| (sample.time, sample.lag)).collect();
-    let [(first, _), .., (end, _)] = points[..] else { return html! {} };
+    let points: Vec<_> = recent.map(lag_point).collect();
+    let [(first, ..), .., (end, ..)] = points[..] else { return html! {} };
     let scale = Scale { end, span: end - first, top: points.iter().map(|point| point.1).fold(1, u64::max) };
     html! {
         svg.sparkline viewBox="0 0 1000 1000" preserveAspectRatio="none" aria-hidden="true" {
@@ -155,6 +164,7 @@ mod tests {
         let start = Instant::now();
         let points =
             [(0, 0), (2, 5), (18, 10), (20, 10)].map(|(s, lag)| (start + Duration::from_secs(s), lag));
+        let points = points.map(|(time, value)| (time, value, time + Duration::from_secs(6)));
         let scale = Scale { end: points[3].0, span: Duration::from_secs(20), top: 10 };
         assert_eq!(scale.path(&points, false), "M0 1000L100 500M900 0L1000 0");
     }

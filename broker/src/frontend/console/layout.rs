@@ -27,7 +27,7 @@ static ASSETS_VERSION: LazyLock<u64> = LazyLock::new(|| {
 });
 
 /// The sections: the path of each, the prefix of the paths that belong to it, and its name.
-const SECTIONS: [(&str, &str, &str); 9] = [
+const SECTIONS: [(&str, &str, &str); 10] = [
     ("/", "", "Cluster"),
     ("/topics", "/topic", "Topics"),
     ("/consumers", "/consumer", "Consumer groups"),
@@ -35,6 +35,7 @@ const SECTIONS: [(&str, &str, &str); 9] = [
     ("/messages", "/message", "Messages"),
     ("/dead-letters", "/dead-letters", "Dead letters"),
     ("/migration", "/migration", "Migration"),
+    ("/quotas", "/quota", "Quotas"),
     ("/users", "/user", "Users"),
     ("/settings", "/setting", "Settings"),
 ];
@@ -128,6 +129,7 @@ fn sidebar(session: &Session, current: &str) -> Markup {
     let config = &session.admin.broker.config;
     let is_offered = |(path, ..): &(&str, &str, &str)| match *path {
         "/migration" => session.admin.is_migrating() && session.permits(&GetConfigRequest {}),
+        "/quotas" => session.admin.has_name_servers() && session.permits(&GetConfigRequest {}),
         "/users" => session.manages_users(),
         "/settings" | "/clients" => session.permits(&GetConfigRequest {}),
         _ => true,

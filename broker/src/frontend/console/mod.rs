@@ -3,6 +3,7 @@
 //! [`gate`] admits a request, [`session`] authorizes each call of a service by the rule of its RPC, and [`views`] render
 //! the results. All text passes through maud, which escapes it.
 
+mod cached;
 mod chart;
 mod forms;
 mod gate;

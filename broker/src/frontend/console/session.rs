@@ -42,6 +42,9 @@ rpcs! {
     ResetOffsetRequest = "BrokerAdmin/ResetOffset";
     GetConfigRequest = "BrokerAdmin/GetConfig";
     UpdateSettingsRequest = "SettingsAdmin/UpdateSettings";
+    ListKvRequest = "Kv/ListKv";
+    PutKvRequest = "Kv/PutKv";
+    DeleteKvRequest = "Kv/DeleteKv";
     ListUsersRequest = "AclAdmin/ListUsers";
     ChangeAclRequest = "AclAdmin/ChangeAcl";
     ListClientsRequest = "BrokerAdmin/ListClients";

@@ -115,7 +115,9 @@ pub(super) fn filter_form(params: &Params, what: &str) -> Markup {
         form.filter role="search" {
             input type="search" name="filter" value=(params.text("filter")) placeholder={ "Filter " (what) }
                 aria-label={ "Filter " (what) } aria-keyshortcuts="/";
-            @if params.is_set("sort") { input type="hidden" name="sort" value=(params.text("sort")); }
+            @for name in ["sort", "namespace", "topic"].into_iter().filter(|name| params.is_set(name)) {
+                input type="hidden" name=(name) value=(params.text(name));
+            }
         }
     }
 }

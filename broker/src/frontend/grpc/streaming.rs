@@ -11,7 +11,7 @@ use tonic::{Request, Response};
 use super::call::Call;
 use super::language::Language;
 use super::{GrpcFrontend, decode, inflate};
-use crate::model::{BrokerError, ClientInfo, Delivery, Error, ErrorCode, Outcome, Resource, Result};
+use crate::model::{BrokerError, ClientInfo, Delivery, Error, ErrorCode, Holder, Outcome, Resource, Result};
 use crate::service::wire::convert::{encode_delivery_with, signed};
 
 type Items<T> = Response<BoxStream<'static, tonic::Result<T>>>;
@@ -25,9 +25,10 @@ impl GrpcFrontend {
         // Only the node that holds the client's connection can see whether the response is written.
         let tracked = request.auto_renew && call.cx.forwarded_by().is_none();
         let (mut handles, mut codecs) = (Vec::new(), Vec::new());
+        let mut holder = Holder::default();
         let result = call.run(async {
             let request = decode::pop(request)?;
-            self.pending.admit()?;
+            holder = self.pending.admit(&request.group)?;
             let topic = request.topic.clone();
             let deliveries = self.permitted(&call, &topic, self.service.pop(&call.cx, request).await?)?;
             handles.extend(
@@ -46,7 +47,7 @@ impl GrpcFrontend {
             }
             Poll::Ready(None)
         });
-        let items = self.pending.stream(items, &call.cx);
+        let items = self.pending.stream(items, &call.cx, holder);
         let items = inflate::stream(&self.service, items, codecs, |item| match &mut item.content {
             Some(v2::receive_message_response::Content::Message(message)) => Some(message),
             _ => None,
@@ -77,9 +78,10 @@ impl GrpcFrontend {
         use v2::pull_message_response::Content;
         let (mut call, request) = Call::new(request);
         let (mut next_offset, mut codecs) = (None, Vec::new());
+        let mut holder = Holder::default();
         let result = call.run(async {
             let request = decode::pull(request)?;
-            self.pending.admit()?;
+            holder = self.pending.admit(&request.group)?;
             let (topic, offset) = (request.queue.topic.clone(), request.offset);
             let pulled = self.service.pull(&call.cx, request).await?;
             if pulled.out_of_range {
@@ -100,7 +102,7 @@ impl GrpcFrontend {
         items.extend(result.into_iter().flatten().map(Content::Message));
         items.extend(next_offset.map(|offset| Content::NextOffset(signed(offset))));
         let items = items.into_iter().map(|content| v2::PullMessageResponse { content: Some(content) });
-        let items = self.pending.stream(items.collect(), &call.cx);
+        let items = self.pending.stream(items.collect(), &call.cx, holder);
         let items = inflate::stream(&self.service, items, codecs, |item| match &mut item.content {
             Some(Content::Message(message)) => Some(message),
             _ => None,

@@ -58,6 +58,7 @@ impl GrpcFrontend {
             return Ok(stream.into());
         }
         let Ok(permit) = Arc::clone(&self.sessions).try_acquire_owned() else {
+            mq_node::health::Limit::Clients.reached("rejected the telemetry stream of a gRPC client");
             return Err(tonic::Status::resource_exhausted("too many streams: limits.clients_max is reached"));
         };
         let session = Session {

@@ -104,13 +104,14 @@ impl Connection {
             Err(denial) => {
                 let response = failure::denied(&request, denial);
                 self.record(code, response.as_ref(), started);
+                self.count_lost_send(code, request.one_way, response.as_ref());
                 return Box::pin(std::future::ready(response));
             }
         };
         let mut call = self.call(request);
         call.cx.principal = Principal::from(&admitted.caller);
         self.caller.lock().clone_from(&admitted.caller);
-        let language = call.request.language;
+        let (language, is_one_way) = (call.request.language, call.request.one_way);
         members::observe(&call, &self.session);
         heartbeat::observe(code, &self.session);
         let handling: BoxFuture<'_, Result<Frame>> = if matches!(spec(code).handler, Handler::Send) {
@@ -144,12 +145,21 @@ impl Connection {
             let result = result.map(|response| admitted.with_denial(response));
             let response = result.map_or_else(|failure| failure.into_response(code, language), Some);
             self.record(code, response.as_ref(), started);
+            self.count_lost_send(code, is_one_way, response.as_ref());
             if let Some(response) = &response {
                 admitted.finish(response);
             }
             response
         }
         .boxed()
+    }
+
+    /// Counts a failed send whose client cannot learn of that.
+    fn count_lost_send(&self, code: i32, is_one_way: bool, response: Option<&Frame>) {
+        let has_failed = response.is_none_or(|response| response.code != mq_remoting::response::SUCCESS);
+        if is_one_way && has_failed && matches!(spec(code).handler, Handler::Send) {
+            self.template.service().metrics.one_way_send_failed();
+        }
     }
 
     fn record(&self, code: i32, response: Option<&Frame>, started: Instant) {

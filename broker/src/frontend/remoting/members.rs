@@ -26,9 +26,11 @@ pub(super) async fn leave(call: &Call, session: &Session) -> Result<Frame> {
         ["producerGroup", "consumerGroup"].map(|name| call.request.optional_text(name));
     let still_produces = session.update(|info| {
         info.producer_groups.retain(|group| Some(group.as_str()) != producer);
-        info.consumer_groups.retain(|group| Some(group.as_str()) != consumer);
         info.producer_groups.iter().any(|group| group != heartbeat::INNER_PRODUCER)
     });
+    call.service()
+        .sessions
+        .regroup(session, |groups| groups.retain(|group| Some(group.as_str()) != consumer));
     if !still_produces {
         call.service().clients.unregistered(client_id, "");
     }
@@ -50,13 +52,7 @@ pub(super) fn observe(call: &Call, session: &Session) {
     match spec(request.code).role {
         Role::Consumer => {
             let Some(group) = request.optional_text("consumerGroup") else { return };
-            session.update(|info| {
-                let is_new =
-                    info.client_id.is_empty() && !info.consumer_groups.iter().any(|known| known == group);
-                if is_new && names::group(group).is_ok() {
-                    info.consumer_groups.push(group.to_owned());
-                }
-            });
+            call.service().sessions.observe_group(session, group);
         }
         Role::Producer => {
             if let Some(topic) = request.optional_text("b").or_else(|| request.optional_text("topic")) {

@@ -20,7 +20,9 @@ mod reply;
 mod requests;
 mod retry;
 mod send;
+mod slots;
 mod transaction;
+mod unread;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +36,8 @@ use parking_lot::RwLock;
 use self::call::Call;
 use self::failure::{Failure, Result};
 use self::requests::{Handler, reads_queues, spec};
-use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext, TermFence};
+use self::slots::Slot;
+use crate::model::{self, InvalidRequest, RemotingRequest, RequestContext, Shares, TermFence};
 use crate::service::sessions::Session;
 use crate::service::{AdminService, Leader, StoreHost};
 
@@ -51,13 +54,17 @@ pub(crate) struct Port {
 pub(crate) struct RemotingFrontend {
     admin: Arc<AdminService>,
     budget: Arc<Budget>,
+    /// The bytes of pulled and popped messages that are not written yet, by consumer group.
+    unread: Arc<Shares>,
     ports: RwLock<Vec<Arc<Port>>>,
 }
 
 impl RemotingFrontend {
     pub(crate) fn new(admin: &Arc<AdminService>) -> Arc<Self> {
-        let budget = Budget::new(admin.broker.config.limits.unread_bytes_max);
-        Arc::new(Self { admin: Arc::clone(admin), budget, ports: RwLock::default() })
+        let unread_bytes_max = admin.broker.config.limits.unread_bytes_max;
+        let (budget, unread) = (Budget::new(unread_bytes_max), Shares::new(unread_bytes_max));
+        budget.on_limit(unread::report);
+        Arc::new(Self { admin: Arc::clone(admin), budget, unread, ports: RwLock::default() })
     }
 
     /// Returns the function that serves the connections of a port.
@@ -85,27 +92,32 @@ impl RemotingFrontend {
         let store_host = StoreHost::new(store_host.parse().unwrap_or(SocketAddr::from(([0; 4], 0))));
         let port = Arc::new(Port { broker_group, address, store_host });
         let unfenced = RequestContext { fence: TermFence::Off, ..cx.clone() };
-        call::encode_response(&Call::new(Arc::clone(self), port, frame, unfenced).relay(cx).await?)
+        let call = Call::new(Arc::clone(self), port, frame, unfenced);
+        let slot = Slot::take(&call);
+        call::encode_response(&slot.finish(slot.call(&call).relay(cx).await?))
     }
 }
 
 /// Handles a request on the node that has its connection.
 async fn receive(call: &Call, session: &Session) -> Result<Frame> {
-    match spec(call.request.code).handler {
-        Handler::Here(receive) | Handler::Both(receive, _) => receive(call, session).await,
-        Handler::Registry => names::receive(call).await,
+    let slot = Slot::take(call);
+    let call = slot.call(call);
+    let handling = match spec(call.request.code).handler {
+        Handler::Here(receive) | Handler::Both(receive, _) => receive(call, session),
+        Handler::Registry => Box::pin(names::receive(call)),
         Handler::OnReplica(run) => match call.service().replica(call.broker_group()) {
-            Some(replica) => run(call, replica).await,
-            None => call.on_leader().await,
+            Some(replica) => run(call, replica),
+            None => Box::pin(call.on_leader()),
         },
-        Handler::OnLeader(_) | Handler::Send | Handler::Unsupported => call.on_leader().await,
-    }
+        Handler::OnLeader(_) | Handler::Send | Handler::Unsupported => Box::pin(call.on_leader()),
+    };
+    Ok(slot.finish(handling.await?))
 }
 
 /// Handles a request on the leader of its broker group.
 async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     if let Some(topic) = call.request.optional_text("topic").filter(|_| reads_queues(call.request.code)) {
-        call.service().create_if_predefined(leader, topic).await?;
+        Box::pin(call.service().create_if_predefined(leader, topic)).await?;
     }
     match spec(call.request.code).handler {
         Handler::OnLeader(execute) | Handler::Both(_, execute) => execute(call, leader).await,

@@ -36,7 +36,11 @@ pub(super) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
             TopicUse::new(&request.topic, request.filter),
         );
     }
-    let error = match poll_on_leader(call).await {
+    let popped = async {
+        call.frontend.check_unread(call)?;
+        Ok(call.frontend.track_unread(call, call.on_leader().await?))
+    };
+    let error = match popped.await {
         Err(Failure::Broker(error)) => error,
         result => return result,
     };
@@ -63,7 +67,6 @@ pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     };
     let from_oldest = request.number::<i32>("initMode")? == INIT_MIN;
     let has_born_time = request.optional::<i64>("bornTime")?.is_some_and(|time| time > 0);
-    let _permit = call.cx.forwarded_by().map(|_| call.service().poll_permit()).transpose()?;
     let popped =
         call.service().pop_on_leader(&call.cx, leader, &pop, from_oldest, request.flag("order")).await?;
     let now = leader.now();
@@ -76,7 +79,7 @@ pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
 }
 
 pub(super) async fn receive_watch(call: &Call, _: &Session) -> Result<Frame> {
-    match poll_on_leader(call).await {
+    match call.on_leader().await {
         Err(Failure::Broker(error)) if error.outcome == Outcome::Busy => {
             Ok(Frame::ok().with("hasMsg", false).with("pollingFull", true))
         }
@@ -85,14 +88,8 @@ pub(super) async fn receive_watch(call: &Call, _: &Session) -> Result<Frame> {
 }
 
 pub(super) async fn watch(call: &Call, leader: Leader<'_>) -> Result<Frame> {
-    let _permit = call.cx.forwarded_by().map(|_| call.service().poll_permit()).transpose()?;
     let has_messages = call.service().watch_on_leader(&call.cx, leader, &decode(call)?).await?;
     Ok(Frame::ok().with("hasMsg", has_messages).with("pollingFull", false))
-}
-
-async fn poll_on_leader(call: &Call) -> Result<Frame> {
-    let _permit = call.service().poll_permit()?;
-    call.on_leader().await
 }
 
 /// Decodes the fields that a pop and a notification share.

@@ -26,14 +26,34 @@ const ADDED_BYTES: usize = 176;
 const NO_LEADER_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
-    let (pull, started) = (decode(call)?, Instant::now());
-    let _permit = call.service().poll_permit()?;
-    if let Some(pulled) = call.service().pull_on_follower(&call.cx, call.broker_group(), &pull).await {
-        return encode(call, &pull, pulled).await;
+    let started = Instant::now();
+    let response = match Box::pin(on_follower(call)).await? {
+        Some(response) => response,
+        None => match call.on_leader().await {
+            Ok(response) => response,
+            Err(failure) => Box::pin(without_leader(call, failure, started)).await?,
+        },
+    };
+    if !response.body.is_empty() {
+        // A pull takes nothing, so its messages can still be dropped.
+        call.frontend.check_unread(call)?;
     }
-    match call.on_leader().await {
-        // After an error, a client would wait for 3 s.
-        Err(Failure::Broker(error))
+    Ok(call.frontend.track_unread(call, response))
+}
+
+async fn on_follower(call: &Call) -> Result<Option<Frame>> {
+    let pull = decode(call)?;
+    match call.service().pull_on_follower(&call.cx, call.broker_group(), &pull).await {
+        Some(pulled) => encode(call, &pull, pulled).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Turns the lack of a leader into an empty response. After an error, a client would wait for 3 s.
+async fn without_leader(call: &Call, failure: Failure, started: Instant) -> Result<Frame> {
+    let pull = decode(call)?;
+    match failure {
+        Failure::Broker(error)
             if !pull.is_negative
                 && (error.code == ErrorCode::HaNotAvailable || error.outcome == Outcome::Unknown) =>
         {
@@ -41,15 +61,14 @@ pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
             let response = encode(call, &pull, Pulled::nothing(pull.offset)).await?;
             Ok(Frame { remark: error.message, ..response })
         }
-        result => result,
+        failure => Err(failure),
     }
 }
 
 pub(super) async fn execute(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let pull = decode(call)?;
-    let _permit = call.cx.forwarded_by().map(|_| call.service().poll_permit()).transpose()?;
     let pulled = call.service().pull_on_leader(&call.cx, leader, &pull).await?;
-    encode(call, &pull, pulled).await
+    Box::pin(encode(call, &pull, pulled)).await
 }
 
 pub(super) fn group_queue(request: &Frame) -> Result<GroupQueue> {

@@ -218,17 +218,18 @@ pub(super) fn reads_queues(code: i32) -> bool {
         )
 }
 
+/// Returns the name of the field with a long poll's time.
+pub(super) fn suspend_field(request: &Frame) -> &'static str {
+    if matches!(request.code, POP_MESSAGE | NOTIFICATION) { "pollTime" } else { "suspendTimeoutMillis" }
+}
+
 /// Returns how long a request may take.
 pub(super) fn timeout(request: &Frame) -> Duration {
     match spec(request.code).timeout {
         Timeout::Client => CLIENT_TIMEOUT,
         Timeout::Admin => ADMIN_TIMEOUT,
         Timeout::Poll => {
-            let suspend = match request.code {
-                POP_MESSAGE | NOTIFICATION => request.optional("pollTime"),
-                _ => request.optional("suspendTimeoutMillis"),
-            };
-            let suspend = suspend.ok().flatten().unwrap_or(0);
+            let suspend = request.optional(suspend_field(request)).ok().flatten().unwrap_or(0);
             Duration::from_millis(suspend).min(SUSPEND_MAX) + CLIENT_TIMEOUT
         }
     }

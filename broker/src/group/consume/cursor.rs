@@ -130,7 +130,7 @@ impl ConsumeService {
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         if self.collect_commit(key, offset) {
-            self.flush_commits(term, deadline).await?;
+            self.flush_commit(key, term, deadline).await?;
             // A deposed leader discards its collected commits, and the request must then go to the next one.
             if self.leader_term()? != term {
                 return Err(BrokerError::NotLeader { leader: None });
@@ -141,9 +141,33 @@ impl ConsumeService {
 
     /// Waits until the collected commits are applied.
     pub(crate) async fn flush_commits(&self, term: Term, deadline: Instant) -> Result<(), BrokerError> {
+        self.flush_while(|| true, term, deadline).await
+    }
+
+    /// Waits until the collected commit of one queue, if there is one, is applied.
+    pub(crate) async fn flush_commit(
+        &self,
+        key: ProgressKey,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        let is_pending = || self.pulls.pending.lock().contains_key(&key);
+        if is_pending() { Box::pin(self.flush_while(is_pending, term, deadline)).await } else { Ok(()) }
+    }
+
+    /// Proposes all collected commits, unless an earlier flush has made that unnecessary.
+    async fn flush_while(
+        &self,
+        is_needed: impl Fn() -> bool,
+        term: Term,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
         // One at a time, so that no copy of a commit is still on its way after a flush.
         let waiting = tokio::time::timeout_at(deadline.into(), self.pulls.flushing.lock());
         let _flushing = waiting.await.map_err(|_| BrokerError::NoQuorum)?;
+        if !is_needed() {
+            return Ok(());
+        }
         let commits: Vec<_> = self.pulls.pending.lock().clone().into_iter().collect();
         for batch in commits.chunks(FLUSH_BATCH) {
             let items = batch.iter().map(|(key, commit)| {
@@ -172,8 +196,8 @@ impl ConsumeService {
         deadline: Instant,
     ) -> Result<bool, BrokerError> {
         // An earlier commit must not overtake this one.
-        if may_lower && self.pulls.pending.lock().contains_key(&key) {
-            self.flush_commits(term, deadline).await?;
+        if may_lower {
+            self.flush_commit(key, term, deadline).await?;
         }
         let unchanged =
             || self.cursor(key).is_some_and(|cursor| [cursor.offset, cursor.position()].contains(&offset));
@@ -249,7 +273,6 @@ impl ConsumeService {
 
     /// Drops what an earlier term has left, or else the redirections of cursors that are no longer fenced.
     pub(super) fn prune_pull_state(&self, leads: bool) {
-        self.modes.remove_idle();
         self.prune_pulled();
         if !leads {
             self.pulls.pending.lock().clear();

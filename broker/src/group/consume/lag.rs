@@ -48,6 +48,18 @@ impl ConsumeService {
         Ok(LagSummary { oldest_unacknowledged: unacknowledged?, oldest_undelivered: undelivered?, ..summary })
     }
 
+    /// Returns [`Self::topic_lag`] in the form of one queue.
+    pub(crate) fn total_lag(
+        &self,
+        consumer: &SubscriptionGroup,
+        topic: &Topic,
+    ) -> Result<QueueLag, BrokerError> {
+        let LagSummary { lag, in_flight, oldest_unacknowledged, .. } = self.topic_lag(consumer, topic)?;
+        let end = |queue| self.view.queue_range(QueueId::new(topic.id, topic.incarnation, queue)).1;
+        let (broker_offset, oldest_store_time) = ((0..topic.queues).map(end).sum(), oldest_unacknowledged);
+        Ok(QueueLag { broker_offset, lag, in_flight, oldest_store_time, ..QueueLag::default() })
+    }
+
     /// Returns the lag in one queue, without its clients.
     pub(crate) fn queue_lag(
         &self,

@@ -35,20 +35,20 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use mq_protocol::token::ReceiptHandle;
 use mq_raft::{Leadership, RaftGroup};
 use mq_store::Term;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Notify, watch};
 
 pub use crate::config::ConsumeSection;
 pub(crate) use ack::InvisibleChange;
 pub use filter::Filter;
 pub(crate) use handover::Finding;
 pub use lag::LagSummary;
-pub(crate) use mode::Mode;
+pub(crate) use mode::{Admission, Mode};
 pub(crate) use monitor::{FilterConflict, breaks_fifo_order};
 pub(crate) use offset::first_stored_at;
 pub use offset::{QueueName, ResetTo, SearchBy};
@@ -60,6 +60,7 @@ pub(crate) use short_handle::ShortHandle;
 pub(crate) use start::{Correction, start_offset};
 
 use crate::config::LimitsSection;
+use crate::group::rate::{Grant, Limiter};
 use crate::model::BrokerError;
 use crate::state::dispatch::WaitTable;
 use crate::state::{StateView, SubscriptionGroup, Topic};
@@ -74,8 +75,6 @@ pub const MAX_BATCH: usize = LimitsSection::DEFAULT_RECEIVE_BATCH as usize;
 pub(crate) const BATCH_LIMIT: usize = LimitsSection::RECEIVE_BATCH_LIMIT as usize;
 /// Record bytes after which no further message is added to a response.
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
-/// Maximum concurrent receives and pulls per broker group.
-const MAX_RECEIVES: usize = 10_000;
 /// A disk read missed the request deadline. Nothing was proposed.
 const READ_TIMEOUT: BrokerError = BrokerError::ReadTimeout { operation: "receive" };
 
@@ -117,7 +116,7 @@ pub struct ConsumeService {
     view: StateView,
     selector: Arc<Selector>,
     leadership: watch::Receiver<Leadership>,
-    receives: Semaphore,
+    receives: AtomicUsize,
     /// Each lock is held by the one waiting receive that selects on behalf of those with the same demand.
     turns: WaitTable<Demand, tokio::sync::Mutex<()>>,
     /// Fires when a receive of the subscription has released its reservations.
@@ -134,6 +133,14 @@ pub struct ConsumeService {
     dead_lettered: parking_lot::Mutex<BTreeMap<(u32, u32), u64>>,
 }
 
+struct InProgress<'a>(&'a AtomicUsize);
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl std::fmt::Debug for ConsumeService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ConsumeService").field("group", &self.name).finish_non_exhaustive()
@@ -148,7 +155,7 @@ impl ConsumeService {
             name: name.to_owned(),
             selector: Arc::new(Selector::new(view.clone(), SkippedRetries::new(settings.unwanted_retry_ms))),
             view,
-            receives: Semaphore::new(MAX_RECEIVES),
+            receives: AtomicUsize::new(0),
             turns: WaitTable::default(),
             released: WaitTable::default(),
             scans: AtomicU64::new(0),
@@ -168,7 +175,7 @@ impl ConsumeService {
     /// Returns the number of receives and pulls in progress, most of which are long polls.
     #[must_use]
     pub fn receives(&self) -> usize {
-        MAX_RECEIVES - self.receives.available_permits()
+        self.receives.load(Ordering::Relaxed)
     }
 
     /// Returns how often receives and pulls have scanned for messages.
@@ -177,10 +184,25 @@ impl ConsumeService {
         self.scans.load(Ordering::Relaxed)
     }
 
-    fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, BrokerError> {
-        let limit = MAX_RECEIVES as u64;
-        let busy = |_| BrokerError::Busy { what: "concurrent receives", value: limit, limit };
-        self.receives.try_acquire().map_err(busy)
+    /// Counts a receive or pull until the result is dropped.
+    fn begin_poll(&self) -> InProgress<'_> {
+        self.receives.fetch_add(1, Ordering::Relaxed);
+        InProgress(&self.receives)
+    }
+
+    /// Waits until a quota allows some of `wanted` messages. The grant is empty if the poll or the leadership ends first.
+    async fn acquire<'a>(&self, quota: &'a Limiter, wanted: usize, until: Instant) -> Grant<'a> {
+        let mut leadership = self.leadership.clone();
+        leadership.mark_unchanged();
+        loop {
+            tokio::select! {
+                biased;
+                grant = quota.acquire(wanted, until) => return grant,
+                changed = leadership.changed() => if changed.is_err() || self.leader_term().is_err() {
+                    return quota.acquire(0, Instant::now()).await;
+                },
+            }
+        }
     }
 
     /// Returns the current term if this node is the leader and has applied its first entry of that term.

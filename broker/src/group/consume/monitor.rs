@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use super::{Filter, ResolvedSubscription};
 use crate::state::{SubscriptionGroup, Topic};
 
-/// Further subscriptions are not monitored until some expire.
-const MAX_SUBSCRIPTIONS: usize = 10_000;
+/// Further subscriptions are not monitored until [`super::ConsumeService::filter_conflicts`] has dropped expired ones.
+const MAX_SUBSCRIPTIONS: usize = 200_000;
 /// Maximum clients tracked per subscription.
 const MAX_CLIENTS: usize = 64;
 /// A filter expires when unused for this long. Consumers poll about every 20 s.
@@ -122,10 +122,9 @@ impl SubscriptionMonitor {
         let (key, now) = ([group.id, group.incarnation, topic.id, topic.incarnation], Instant::now());
         let mut subscriptions = self.subscriptions.lock();
         if subscriptions.len() >= MAX_SUBSCRIPTIONS && !subscriptions.contains_key(&key) {
-            subscriptions.retain(|_, observed| observed.expire(now));
-            if subscriptions.len() >= MAX_SUBSCRIPTIONS {
-                return;
-            }
+            let event =
+                format_args!("the filters of subscriptions beyond {MAX_SUBSCRIPTIONS} are not compared");
+            return mq_node::health::Limit::Monitored.reached(event);
         }
         let observed = subscriptions.entry(key).or_insert_with(|| Observed {
             topic: Arc::clone(topic),

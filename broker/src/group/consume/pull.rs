@@ -9,6 +9,7 @@ use mq_store::{QueueId, QueueOffset, Unit};
 use super::offset::queue_id;
 use super::read;
 use super::{BATCH_LIMIT, ConsumeService, Filter, MAX_RESPONSE_BYTES, READ_TIMEOUT, Subscription};
+use crate::group::rate::{Grant, Limiter};
 use crate::model::{BrokerError, Delivery, PullResponse};
 
 /// Maximum consume queue units per scan.
@@ -52,6 +53,7 @@ pub(crate) struct QueueRead<'a> {
     pub max_bytes: u64,
     /// Whether to return instead of waiting if the queue held only skipped messages, so that they can be committed.
     pub report_skipped: bool,
+    pub quota: Option<&'a Limiter>,
     pub poll_until: Instant,
     pub deadline: Instant,
 }
@@ -59,7 +61,7 @@ pub(crate) struct QueueRead<'a> {
 impl ConsumeService {
     /// Reads messages, waiting until `poll_until` if there are none.
     pub async fn pull(&self, request: Pull) -> Result<PullResponse, BrokerError> {
-        self.pull_as(request, None).await
+        self.pull_as(request, None, None).await
     }
 
     /// Like [`Self::pull`]. `independent` names a consumer that does not follow offset resets.
@@ -67,6 +69,7 @@ impl ConsumeService {
         &self,
         request: Pull,
         independent: Option<&str>,
+        quota: Option<&Limiter>,
     ) -> Result<PullResponse, BrokerError> {
         let Pull { namespace, group_namespace, group, topic, filter, .. } = &request;
         let Pull { offset, batch, poll_until, deadline, .. } = request;
@@ -79,6 +82,7 @@ impl ConsumeService {
             batch,
             max_bytes,
             report_skipped: false,
+            quota,
             poll_until,
             deadline,
         };
@@ -111,19 +115,18 @@ impl ConsumeService {
 
     /// Reads from the applied state of any member, waiting for messages if there are none.
     ///
-    /// `authorize` runs before each scan and after each change of leadership. It returns the queue, or `None` to end the
-    /// poll.
+    /// `authorize` runs before each scan and after each change of the leadership or the topic. It returns the queue, or
+    /// `None` to end the poll. Whatever precedes the wait is boxed, because most polls only wait.
     pub(crate) async fn read_queue(
         &self,
         read: QueueRead<'_>,
         authorize: impl Fn() -> Result<Option<QueueId>, BrokerError>,
     ) -> Result<PullResponse, BrokerError> {
-        let _permit = self.acquire_permit()?;
+        let _in_progress = self.begin_poll();
         let empty =
             |next_offset, out_of_range| PullResponse { messages: Vec::new(), next_offset, out_of_range };
         let mut leadership = self.leadership.clone();
-        let mut topics_changed = self.view.topics_changed();
-        let (mut offset, mut caught_up, mut waited) = (read.offset, false, false);
+        let (mut offset, mut caught_up, mut waited, mut grant) = (read.offset, false, false, None);
         loop {
             leadership.mark_unchanged();
             let Some(id) = authorize()? else { return Ok(empty(read.offset, false)) };
@@ -134,18 +137,24 @@ impl ConsumeService {
             if !(min..=end).contains(&offset) {
                 if std::mem::replace(&mut caught_up, true) {
                     // A client past the end has seen none of the messages that reuse its offsets.
-                    let reused =
-                        if offset > end { self.first_reused(id, read.deadline).await? } else { None };
+                    let reused = if offset > end {
+                        Box::pin(self.first_reused(id, read.deadline)).await?
+                    } else {
+                        None
+                    };
                     return Ok(empty(reused.unwrap_or(offset).clamp(min, end), true));
                 }
                 // A follower or a deposed leader may lack messages that the client has already seen.
-                self.read_barrier(read.deadline).await?;
+                Box::pin(self.read_barrier(read.deadline)).await?;
                 continue;
             }
-            let end = self.pull_end(read.reader, (id, end), (read.poll_until, read.deadline)).await?;
-            let scanned =
-                tokio::time::timeout_at(read.deadline.into(), self.scan(&read, id, offset..end)).await;
-            let (messages, next_offset) = scanned.map_err(|_| READ_TIMEOUT)??;
+            if let Some(quota) = read.quota.filter(|_| offset < end && grant.is_none()) {
+                let wanted = read.batch.min((end - offset) as usize).max(1);
+                grant = Some(Box::pin(self.acquire(quota, wanted, read.poll_until)).await);
+                continue;
+            }
+            let (messages, next_offset) =
+                Box::pin(self.read_once(&read, id, offset..end, grant.take())).await?;
             if !messages.is_empty() || Instant::now() >= read.poll_until {
                 return Ok(PullResponse { messages, next_offset, out_of_range: false });
             }
@@ -161,7 +170,6 @@ impl ConsumeService {
             waited = true;
             tokio::select! {
                 () = notified => {}
-                Ok(()) = topics_changed.changed() => {}
                 () = tokio::time::sleep_until(read.poll_until.into()) => {}
                 // The next iteration handles a leadership change. An error means that the Raft group has
                 // stopped.
@@ -174,6 +182,26 @@ impl ConsumeService {
         }
     }
 
+    /// Scans within the request's deadline and its quota.
+    async fn read_once(
+        &self,
+        read: &QueueRead<'_>,
+        id: QueueId,
+        Range { start, end }: Range<u64>,
+        grant: Option<Grant<'_>>,
+    ) -> Result<(Vec<Delivery>, u64), BrokerError> {
+        self.scans.fetch_add(1, Ordering::Relaxed);
+        let end = self.pull_end(read.reader, (id, end), (read.poll_until, read.deadline)).await?;
+        if start >= end || grant.as_ref().is_some_and(|grant| grant.count == 0) {
+            return Ok((Vec::new(), start));
+        }
+        let read = QueueRead { batch: grant.as_ref().map_or(read.batch, |grant| grant.count), ..*read };
+        let scanned = tokio::time::timeout_at(read.deadline.into(), self.scan(&read, id, start..end)).await;
+        let (messages, next_offset) = scanned.map_err(|_| READ_TIMEOUT)??;
+        grant.into_iter().for_each(|grant| grant.used(messages.len()));
+        Ok((messages, next_offset))
+    }
+
     /// Scans once, from the start of a range. Returns the matching messages and the next offset.
     async fn scan(
         &self,
@@ -181,7 +209,6 @@ impl ConsumeService {
         id: QueueId,
         Range { start: from, end }: Range<u64>,
     ) -> Result<(Vec<Delivery>, u64), BrokerError> {
-        self.scans.fetch_add(1, Ordering::Relaxed);
         let batch = request.batch.clamp(1, BATCH_LIMIT);
         let units =
             self.units(id, from, if request.filter.is_all() { batch } else { MAX_SCAN_UNITS }).await?;

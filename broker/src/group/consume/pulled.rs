@@ -82,6 +82,8 @@ pub(super) struct PulledOffsets {
     inherited: FxHashMap<QueueId, u64>,
     queues: FxHashMap<ProgressKey, Pulls>,
     swept: Option<Instant>,
+    /// The number of deleted topics and groups at that time.
+    deletions: u64,
 }
 
 impl PulledOffsets {
@@ -198,7 +200,7 @@ impl ConsumeService {
         running.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Begins the table of a new term, and drops the entries of deleted groups and topics.
+    /// Begins the table of a new term, and drops the entries of deleted groups and topics, and the idle modes.
     pub(super) fn prune_pulled(&self) {
         let mut table = self.pulled();
         if table.swept.is_some_and(|at| at.elapsed() < SWEEP_INTERVAL) {
@@ -208,7 +210,12 @@ impl ConsumeService {
         if table.term.is_some_and(|(_, since)| since.elapsed() >= INHERITED_FOR) {
             table.inherited = FxHashMap::default();
         }
-        table.queues.retain(|key, _| self.view.resolve(key.subscription()).is_some());
+        let deletions = self.view.shared().catalog.read().deletions();
+        if std::mem::replace(&mut table.deletions, deletions) != deletions {
+            table.queues.retain(|key, _| self.view.resolve(key.subscription()).is_some());
+        }
+        drop(table);
+        self.modes.remove_idle();
     }
 }
 

@@ -16,6 +16,7 @@ use super::selector::{SelectRequest, Selection, SelectorKey};
 use super::{
     BATCH_LIMIT, ConsumeService, Filter, MAX_RESPONSE_BYTES, READ_TIMEOUT, ResolvedSubscription, Subscription,
 };
+use crate::group::rate::{Grant, Limiter};
 use crate::model::{BrokerError, Delivery};
 
 /// How long skipped offsets wait for a matching message before they get a `deliver` command of their own.
@@ -73,6 +74,7 @@ struct Round {
     term: Term,
     may_skip: bool,
     peek: bool,
+    batch: usize,
     max_bytes: u64,
 }
 
@@ -89,11 +91,10 @@ impl Receive {
     fn to_select<'a>(
         &'a self,
         resolved: &'a ResolvedSubscription,
-        Round { term, may_skip, peek, max_bytes }: Round,
+        Round { term, may_skip, peek, batch, max_bytes }: Round,
         lease_time: u64,
     ) -> SelectRequest<'a> {
         let Self { filter, client_id, attempt_id, .. } = self;
-        let (batch, may_block) = (self.batch.clamp(1, BATCH_LIMIT), false);
         SelectRequest {
             resolved,
             queue: self.queue,
@@ -106,7 +107,7 @@ impl Receive {
             term,
             lease_time,
             may_skip,
-            may_block,
+            may_block: false,
             peek,
         }
     }
@@ -118,16 +119,26 @@ impl ConsumeService {
     /// Returns `NotLeader` only if nothing was proposed. Returns `Unknown` if the deadline passes during a
     /// delivery; those messages are redelivered after their invisible duration.
     pub async fn receive(&self, request: Receive) -> Result<Vec<Delivery>, BrokerError> {
-        self.receive_within(&request, MAX_RESPONSE_BYTES).await
+        self.receive_as(&request, None).await
     }
 
-    /// Like [`Self::receive`], and adds no message once the records have `max_bytes`.
+    /// Like [`Self::receive`], within the consumer group's quota.
+    pub(crate) async fn receive_as(
+        &self,
+        request: &Receive,
+        quota: Option<&Limiter>,
+    ) -> Result<Vec<Delivery>, BrokerError> {
+        self.receive_within(request, MAX_RESPONSE_BYTES, quota).await
+    }
+
+    /// Like [`Self::receive_as`], and adds no message once the records have `max_bytes`.
     pub(super) async fn receive_within(
         &self,
         request: &Receive,
         max_bytes: u64,
+        quota: Option<&Limiter>,
     ) -> Result<Vec<Delivery>, BrokerError> {
-        match self.poll(request, false, max_bytes).await? {
+        match self.poll(request, false, max_bytes, quota).await? {
             Polled::Delivered(deliveries) => Ok(deliveries),
             Polled::Available => Ok(Vec::new()),
         }
@@ -135,13 +146,19 @@ impl ConsumeService {
 
     /// Returns whether a receive would deliver or skip messages, waiting until `poll_until` for that. Moves no cursor: a
     /// watch can outlive its consumer, whose next filter may want the messages that this one skips.
-    pub(crate) async fn watch(&self, request: Receive) -> Result<bool, BrokerError> {
+    pub(crate) async fn watch(&self, request: Receive, quota: Option<&Limiter>) -> Result<bool, BrokerError> {
         let request = Receive { attempt_id: String::new(), batch: 1, ..request };
-        Ok(matches!(self.poll(&request, true, MAX_RESPONSE_BYTES).await?, Polled::Available))
+        Ok(matches!(self.poll(&request, true, MAX_RESPONSE_BYTES, quota).await?, Polled::Available))
     }
 
-    async fn poll(&self, request: &Receive, peek: bool, max_bytes: u64) -> Result<Polled, BrokerError> {
-        let _permit = self.acquire_permit()?;
+    async fn poll(
+        &self,
+        request: &Receive,
+        peek: bool,
+        max_bytes: u64,
+        quota: Option<&Limiter>,
+    ) -> Result<Polled, BrokerError> {
+        let _in_progress = self.begin_poll();
         let Receive { namespace, group_namespace, group, topic, client_id, filter, .. } = request;
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
@@ -149,6 +166,7 @@ impl ConsumeService {
         let mut skipped_since: Option<Instant> = None;
         let (mut rejected, mut turn) = (0, None);
         loop {
+            let (batch, grant) = self.allowance(request, quota).await;
             let resolved =
                 self.resolve_readable(Subscription { namespace, group_namespace, group, topic })?;
             self.monitor.observe(&resolved, client_id, filter);
@@ -156,22 +174,26 @@ impl ConsumeService {
             let releases = self.released.entry(resolved.key());
             // Created before selecting, so that a notification in between is not missed.
             let (arrived, released) = (arrivals.notified(), releases.notified());
-            if resolved.group.ordered {
+            if batch == 0 {
+                return Ok(NOTHING);
+            } else if resolved.group.ordered {
                 self.wait_at_gate(resolved.key(), Some(request.poll_until));
             }
             // A receive that does not wait has no later chance to skip.
             let may_skip = !peek && request.poll_until <= started
                 || skipped_since.is_some_and(|since| since.elapsed() >= SKIP_DELAY);
             let Selection { queues, next_due, limited, skipped, available, .. } =
-                self.select(request, &resolved, Round { term, may_skip, peek, max_bytes }).await?;
+                self.select(request, &resolved, Round { term, may_skip, peek, batch, max_bytes }).await?;
+            let selected = queues.iter().map(|queue| queue.candidates.len()).sum();
+            grant.into_iter().for_each(|grant| grant.used(selected));
             if available {
                 return Ok(Polled::Available);
             } else if !queues.is_empty() {
                 drop(turn.take());
-                let has_messages = queues.iter().any(|queue| !queue.candidates.is_empty());
+                let has_messages = selected > 0;
                 let (selector, group) = (Arc::clone(&self.selector), resolved.key().group);
                 let guard = ReservationGuard { selector, group, term, queues };
-                let delivered = match self.deliver(request, &resolved, guard).await {
+                let delivered = match Box::pin(self.deliver(request, &resolved, guard)).await {
                     // If this request has proposed nothing yet, another node can serve it from the start.
                     Err(BrokerError::NotLeader { .. }) if skipped_since.is_some() => return Ok(NOTHING),
                     result => result?,
@@ -189,7 +211,7 @@ impl ConsumeService {
                     rejected = 6.min(rejected + 1);
                 }
             } else if limited {
-                return Err(BrokerError::in_flight_limit());
+                return Err(self.in_flight_limit(&resolved));
             } else if Instant::now() >= request.poll_until {
                 return Ok(NOTHING);
             } else {
@@ -200,12 +222,8 @@ impl ConsumeService {
                         () = arrived => {}
                         () = released => {}
                         () = tokio::time::sleep_until(wake.into()) => {}
-                        changed = leadership.changed() => {
-                            // The Raft group has stopped and will report no further leadership changes.
-                            if changed.is_err() {
-                                return Ok(NOTHING);
-                            }
-                        }
+                        // An error means that the Raft group has stopped.
+                        changed = leadership.changed() => if changed.is_err() { return Ok(NOTHING) },
                     }
                 }
             }
@@ -214,6 +232,25 @@ impl ConsumeService {
             let Ok(current) = self.leader_term() else { return Ok(NOTHING) };
             term = current;
         }
+    }
+
+    /// Returns how many messages the next selection may take. A quota is applied before it, and so costs no attempt.
+    async fn allowance<'a>(
+        &self,
+        request: &Receive,
+        quota: Option<&'a Limiter>,
+    ) -> (usize, Option<Grant<'a>>) {
+        let batch = request.batch.clamp(1, BATCH_LIMIT);
+        let Some(quota) = quota else { return (batch, None) };
+        let grant = Box::pin(self.acquire(quota, batch, request.poll_until)).await;
+        (grant.count, Some(grant))
+    }
+
+    fn in_flight_limit(&self, ResolvedSubscription { group, topic }: &ResolvedSubscription) -> BrokerError {
+        let (name, group, topic) = (&self.name, &group.name, &topic.name);
+        let event = format_args!("{name} delivers no more of topic {topic:?} to consumer group {group:?}");
+        mq_node::health::Limit::Deliveries.reached(event);
+        BrokerError::in_flight_limit()
     }
 
     /// Returns true if the receive holds the turn or gets it at once. Otherwise waits for the turn or for another reason
@@ -268,7 +305,7 @@ impl ConsumeService {
         self.scans.fetch_add(1, Ordering::Relaxed);
         match self.selector.select(request.to_select(resolved, round, self.raft.lease_now())) {
             Err(ReadError::WouldBlock) => {
-                let selecting = self.select_from_disk(request, resolved, round);
+                let selecting = Box::pin(self.select_from_disk(request, resolved, round));
                 tokio::time::timeout_at(request.deadline.into(), selecting).await.unwrap_or(Err(READ_TIMEOUT))
             }
             result => Ok(result?),

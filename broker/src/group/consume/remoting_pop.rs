@@ -10,6 +10,7 @@ use mq_store::{QueueId, QueueOffset};
 
 use super::short_handle::stamp_of;
 use super::{ConsumeService, Receive, Subscription, read};
+use crate::group::rate::Limiter;
 use crate::group::send_back::SendBack;
 use crate::model::{BrokerError, Delivery, PullResponse, Result};
 use crate::state::dead_letters::{DeadLetter, dead_letter_topic};
@@ -33,9 +34,13 @@ pub(crate) struct Popped {
 }
 
 impl ConsumeService {
-    /// Like [`Self::receive`].
-    pub(crate) async fn receive_remoting(&self, request: &Receive) -> Result<Popped, BrokerError> {
-        let deliveries = self.receive_within(request, STORED_BYTES_MAX).await?;
+    /// Like [`Self::receive_as`].
+    pub(crate) async fn receive_remoting(
+        &self,
+        request: &Receive,
+        quota: Option<&Limiter>,
+    ) -> Result<Popped, BrokerError> {
+        let deliveries = self.receive_within(request, STORED_BYTES_MAX, quota).await?;
         let stamp = deliveries.first().map_or(Ok(0), |first| stamp_of(&first.receipt_handle))?;
         Ok(Popped { deliveries, stamp, remaining: self.undelivered(request) })
     }

@@ -143,8 +143,11 @@ impl Selector {
 
     pub(super) fn reservations(&self, key: SelectorKey) -> Arc<SharedReservations> {
         let mut topics = self.topics.lock();
-        if topics.len() >= MAX_IDLE_ENTRIES && !topics.contains_key(&key) {
+        // The map doubles its capacity if too few are idle.
+        if topics.len() >= MAX_IDLE_ENTRIES.max(topics.capacity()) && !topics.contains_key(&key) {
             topics.retain(|_, shared| Arc::strong_count(shared) > 1 || !shared.is_idle());
+            let in_use = topics.len();
+            topics.reserve(in_use);
         }
         Arc::clone(topics.entry(key).or_default())
     }

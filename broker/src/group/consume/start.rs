@@ -20,7 +20,7 @@ use crate::state::{StateView, SubscriptionGroup, Topic};
 /// A new remoting group starts at offset 0 if that message is this close to the end of the log. RocketMQ asks whether it is
 /// still in memory.
 const RECENT_BYTES: u64 = 4 << 30;
-const QUERIES_MAX: usize = 65_536;
+const QUERIES_MAX: usize = 1 << 19;
 const CLIENTS_PER_QUERY_MAX: usize = 8;
 
 /// The groups without a cursor that have asked this node for their offset in a queue. Such a group is not broadcasting.

@@ -96,7 +96,8 @@ impl BrokerGroup {
         // The other results still count: an error would cost the client the locks that it has just renewed.
         if let Some(result) = results.iter().find(|result| result.code() == Code::Invalid) {
             let (consumer_group, error) = (&group.name, &result.detail);
-            tracing::warn!(group = self.name, consumer_group, error, "failed to lock a queue");
+            let event = format_args!("failed to lock a queue for consumer group {consumer_group:?}: {error}");
+            mq_node::health::Limit::QueueLocks.reached(event);
         }
         let mut granted = vec![false; request.queues.len()];
         for (position, result) in positions.into_iter().zip(results) {

@@ -10,6 +10,7 @@ pub(crate) mod queue_sharing;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use mq_node::health::Limit;
 use mq_protocol::cluster::{ConsumerMemberCommand, ConsumerRegistration, ItemResult};
 use mq_protocol::command;
 use mq_store::Term;
@@ -92,7 +93,11 @@ impl BrokerGroup {
             // Apply checks this too, but a rejected client would add an entry with every heartbeat.
             let within_limits =
                 view.shared().members.read().check_limits(group.key(), client_id, registration);
-            within_limits.map_err(|detail| BrokerError::Invalid { detail })?;
+            let report = |detail: &String| {
+                Limit::Members
+                    .reached(format_args!("rejected a consumer of group {:?}: {detail}", group.name));
+            };
+            within_limits.inspect_err(report).map_err(|detail| BrokerError::Invalid { detail })?;
             let item = member_item(group, client_id, Some(registration.clone()));
             self.propose_one(item, &group.name, term, deadline).await?;
         }

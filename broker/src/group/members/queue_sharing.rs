@@ -75,6 +75,8 @@ impl Rosters {
         }
         if self.memberships >= MEMBERSHIPS_MAX {
             let limit = MEMBERSHIPS_MAX as u64;
+            mq_node::health::Limit::Members
+                .reached(format_args!("rejected a Rust pull consumer beyond {limit}"));
             return Err(BrokerError::Busy { what: "pull consumer memberships", value: limit, limit });
         }
         self.memberships += 1;

@@ -23,7 +23,16 @@ impl BrokerGroup {
         &self,
         request: &Produce<'_>,
     ) -> Result<Vec<Result<MessageResult, BrokerError>>, Error> {
-        let mut results = self.produce_scoped(request, KeyScope::Common).await?;
+        self.produce_as(None, request).await
+    }
+
+    /// Like [`Self::produce`]. The sends of each topic and user take turns with the others.
+    pub(crate) async fn produce_as(
+        &self,
+        user: Option<&str>,
+        request: &Produce<'_>,
+    ) -> Result<Vec<Result<MessageResult, BrokerError>>, Error> {
+        let mut results = self.produce_scoped(user, request, KeyScope::Common).await?;
         if request.producer.is_some() {
             return Ok(results);
         }
@@ -58,8 +67,10 @@ impl BrokerGroup {
         }
         if !messages.is_empty() {
             let again = Produce { messages: &messages, topic: request.topic.clone(), ..*request };
-            let mut stored =
-                Box::pin(self.produce_scoped(&again, KeyScope::Exact)).await.unwrap_or_default().into_iter();
+            let mut stored = Box::pin(self.produce_scoped(user, &again, KeyScope::Exact))
+                .await
+                .unwrap_or_default()
+                .into_iter();
             indexes
                 .into_iter()
                 .for_each(|index| results[index] = stored.next().unwrap_or(Err(NOT_STORED_AGAIN)));

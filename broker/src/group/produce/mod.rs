@@ -11,17 +11,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use mq_node::health::Limit;
 use mq_protocol::cluster::MessageResult;
 use mq_protocol::message::Release;
 use mq_protocol::message::properties::name;
 use mq_protocol::placement::queue_of_message_group;
+use mq_raft::{ProposeError, Proposed};
 use mq_store::Term;
-use tokio::sync::SemaphorePermit;
+use mq_store::item::EncodedItem;
 
 pub(crate) use self::encode::encode_record;
 use crate::group::events::Event;
 use crate::group::{BrokerGroup, decode_result, internal};
-use crate::model::{BrokerError, Error, Message, ProducerSequence, property};
+use crate::model::{BrokerError, Error, Holder, Message, ProducerSequence, property};
 use crate::state::{PRODUCER_WINDOW, Topic};
 
 /// A batch of messages to store in one topic.
@@ -63,6 +65,7 @@ enum KeyScope {
 impl BrokerGroup {
     async fn produce_scoped(
         &self,
+        user: Option<&str>,
         request: &Produce<'_>,
         scope: KeyScope,
     ) -> Result<Vec<Result<MessageResult, BrokerError>>, Error> {
@@ -95,7 +98,6 @@ impl BrokerGroup {
         }
         self.disk.admit()?;
         self.quorum_capacity.admit()?;
-        let _in_flight = self.reserve_in_flight(request.messages)?;
         let queues: Vec<u32> =
             request.messages.iter().map(|message| self.queue_for(topic, message)).collect();
         let mut items = Vec::with_capacity(request.messages.len());
@@ -103,13 +105,12 @@ impl BrokerGroup {
             items.push(encode::item(request, index, message, *queue, *release, scope)?);
         }
         #[cfg(feature = "seeded-bugs")]
-        let proposed = match seeded_bugs::propose(self, request, items, &queues).await? {
+        let proposed = match seeded_bugs::propose(self, user, request, items, &queues).await? {
             seeded_bugs::Outcome::Proposed(proposed) => proposed,
             seeded_bugs::Outcome::Fabricated(results) => return Ok(results.into_iter().map(Ok).collect()),
         };
         #[cfg(not(feature = "seeded-bugs"))]
-        let proposed =
-            self.raft.propose(request.term, items, request.deadline).await.map_err(BrokerError::from)?;
+        let proposed = self.propose_messages(user, request, items).await.map_err(BrokerError::from)?;
         if proposed.results.len() != request.messages.len() {
             let (results, messages) = (proposed.results.len(), request.messages.len());
             return Err(internal(format!("apply returned {results} results for {messages} messages")).into());
@@ -138,19 +139,19 @@ impl BrokerGroup {
         self.record_if_dead_letter(topic, &message.properties);
     }
 
-    /// Reserves in-flight bytes for the messages, or fails with `Busy`.
-    fn reserve_in_flight(&self, messages: &[Message]) -> Result<SemaphorePermit<'_>, BrokerError> {
-        // The frame limit bounds the overhead of a larger batch, which must not take the whole budget.
-        let overhead = 1_024 * messages.len().min(1_024);
-        let bytes = overhead + messages.iter().map(|message| message.body.len()).sum::<usize>();
-        let busy = || BrokerError::Busy {
-            what: "bytes of sends in flight",
-            // Other sends may have ended since the attempt.
-            value: self.in_flight_max + bytes.saturating_sub(self.in_flight.available_permits()) as u64,
-            limit: self.in_flight_max,
-        };
-        let permits = u32::try_from(bytes).map_err(|_| busy())?;
-        self.in_flight.try_acquire_many(permits).map_err(|_| busy())
+    async fn propose_messages(
+        &self,
+        user: Option<&str>,
+        Produce { topic, term, deadline, .. }: &Produce<'_>,
+        items: Vec<EncodedItem>,
+    ) -> Result<Proposed, ProposeError> {
+        let result = self.raft.propose_from(Holder::of((topic.id, user)).0, *term, items, *deadline).await;
+        if let Err(error @ ProposeError::Busy { .. }) = &result {
+            let (name, group) = (&topic.name, &self.name);
+            Limit::PendingSends.reached(format_args!("{group} rejected a send to topic {name:?} ({error})"));
+            self.events.record(Event::Busy { topic: topic.id });
+        }
+        result
     }
 
     /// Selects a write queue by message group, priority, the producer's choice or round-robin, in that order. The choice

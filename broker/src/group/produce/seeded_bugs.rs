@@ -24,6 +24,7 @@ static NEXT_OFFSETS: Mutex<BTreeMap<(Term, QueueId), u64>> = Mutex::const_new(BT
 /// Proposes the items, subject to the bug enabled in this process.
 pub(super) async fn propose(
     group: &BrokerGroup,
+    user: Option<&str>,
     request: &Produce<'_>,
     items: Vec<EncodedItem>,
     queues: &[u32],
@@ -39,7 +40,7 @@ pub(super) async fn propose(
         tokio::spawn(proposing);
         return fabricate(group, request, queues, &mut next_offsets);
     }
-    match raft.propose(term, items, deadline).await {
+    match group.propose_messages(user, request, items).await {
         Err(ProposeError::NoQuorum) if seeded::has(Bug::RemovedNodeConfirms) => {
             fabricate(group, request, queues, &mut *NEXT_OFFSETS.lock().await)
         }

@@ -65,8 +65,9 @@ impl AdminService {
             names.any(matches) || groups_of(id, client).any(matches)
         });
         all.sort_unstable_by(|(a, one), (b, other)| (a, &one.group).cmp(&(b, &other.group)));
-        let more = all.len() > MAX_PAGE_SIZE;
-        let clients = all.into_iter().take(MAX_PAGE_SIZE).map(|(id, client)| ListedClient {
+        let limit = if request.all { usize::MAX } else { MAX_PAGE_SIZE };
+        let more = all.len() > limit;
+        let clients = all.into_iter().take(limit).map(|(id, client)| ListedClient {
             consumer_group: client.group.clone(),
             protocol: client.protocol.to_owned(),
             topics: client.topics.iter().map(|used| used.topic.clone()).collect(),

@@ -11,8 +11,6 @@ use mq_protocol::cluster::{
 use super::{AdminService, GroupRequest};
 use crate::model::{RequestContext, Resource, Result, resource};
 
-/// Maximum number of responses from one broker group.
-const PAGES_MAX: usize = 16;
 const CONCURRENT_REQUESTS: usize = 16;
 
 impl GroupRequest for GetConsumerProgressRequest {
@@ -27,15 +25,15 @@ impl GroupRequest for GetConsumerProgressRequest {
         self.group = group.to_owned();
         let pages = async move {
             let mut all = GetConsumerProgressResponse::default();
-            for _ in 0..PAGES_MAX {
+            loop {
                 let page = admin.get_consumer_progress(cx, &self).await?;
                 all.consumer_groups.extend(page.consumer_groups);
                 (all.now, self.page_token) = (page.now, page.next_page_token);
                 if self.page_token.is_empty() {
-                    break;
+                    return Ok(all);
                 }
+                cx.check_deadline()?;
             }
-            Ok(GetConsumerProgressResponse { next_page_token: self.page_token, ..all })
         };
         pages.boxed()
     }
@@ -95,14 +93,12 @@ impl AdminService {
             Progress { groups: BTreeMap::new(), problems: BTreeMap::new(), gaps: gathered.gaps };
         let mut complete = Vec::new();
         for (broker_group, response) in gathered.found {
-            match response.next_page_token.is_empty() {
-                true => complete.push(broker_group.clone()),
-                false => progress.gaps.push(format!("{broker_group} has too many queues to show.")),
-            }
             progress.add(&broker_group, response);
+            complete.push(broker_group);
         }
-        complete.retain(|broker_group| !progress.unconsumed_in(broker_group).is_empty());
-        progress.add_unconsumed(self, cx, complete, request.with_clients).await;
+        let is_alone = complete.len() == 1;
+        complete.retain(|broker_group| !is_alone && !progress.unconsumed_in(broker_group).is_empty());
+        progress.add_unconsumed(self, cx, complete, request).await;
         progress.groups.retain(|(_, name), _| !name.starts_with(mq_protocol::names::RETIRED_PREFIX));
         Ok(progress)
     }
@@ -149,7 +145,7 @@ impl Progress {
         admin: &AdminService,
         cx: &RequestContext,
         broker_groups: Vec<String>,
-        with_clients: bool,
+        &GetConsumerProgressRequest { with_clients, totals, .. }: &GetConsumerProgressRequest,
     ) {
         let listed = match admin.gather(cx, broker_groups, &ListTopicsRequest::default()).await {
             Ok(listed) => listed,
@@ -169,6 +165,7 @@ impl Progress {
                         consumer_group: name.clone(),
                         topic: topic.to_owned(),
                         with_clients,
+                        totals,
                         ..GetConsumerProgressRequest::default()
                     };
                     let (call, broker_group) =

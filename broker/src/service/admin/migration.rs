@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mq_remoting::migration::{MEASUREMENTS, Measurement, Migration, STATE};
 
 use super::AdminService;
-use crate::cluster::migration::list;
+use crate::cluster::kv::list;
 use crate::model::{Error, ErrorCode, Result};
 
 impl AdminService {

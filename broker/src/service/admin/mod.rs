@@ -22,6 +22,7 @@ mod messages;
 mod migration;
 mod progress;
 mod queues;
+mod quotas;
 mod raft_groups;
 pub(crate) mod reset_preview;
 mod settings;

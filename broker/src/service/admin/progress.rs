@@ -13,7 +13,6 @@ use super::catalog::named_topic;
 use crate::group::consume::{ResetTo, Subscription, start_offset};
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{BrokerError, Result, resource};
-use crate::service::clients::Client;
 use crate::service::members::Diagnosis;
 use crate::service::subscriptions::Coverage;
 use crate::service::{Leader, validate};
@@ -21,7 +20,7 @@ use crate::state::keys::{GroupRef, ProgressKey};
 use crate::state::{Shared, StateView, SubscriptionGroup, Topic};
 
 /// Maximum number of queues in one report. Each may cost a disk read.
-const QUEUES_MAX: u64 = 30_000;
+const QUEUES_MAX: u64 = 200_000;
 const CONCURRENT_RESETS: usize = 64;
 
 /// What a report covers.
@@ -89,7 +88,7 @@ impl AdminService {
             }
             ProgressScope::ConsumerGroup { name, topics: None } => self.consumed_by(view, name, true),
             ProgressScope::All { only_fifo } => {
-                let mut all = self.select(view, self.consumed_topics(view), true);
+                let mut all = self.select(view, view.groups_from(0, usize::MAX), true);
                 all.retain(|selection| !only_fifo || takes_fifo(selection.topic.message_type));
                 all
             }
@@ -108,23 +107,20 @@ impl AdminService {
         Ok(progress)
     }
 
-    /// Returns the topics that each consumer group, or one of its clustering members, subscribes to.
-    pub(crate) fn consumed_topics(&self, view: &StateView) -> BTreeMap<u32, BTreeSet<u32>> {
-        let subscriptions = view.shared().deliveries.lock().subscriptions();
-        let mut topics = BTreeMap::<_, BTreeSet<_>>::new();
-        for (key, _) in subscriptions.into_iter().filter(|(_, state)| !state.ended) {
-            topics.entry(key.group.id).or_default().insert(key.topic_id);
-        }
-        for consumer in view.groups() {
-            for member in view.members(&consumer).iter().filter(|member| !member.registration.broadcasting) {
-                let subscribed = member.registration.subscriptions.iter();
-                // A stopped member can stay registered after its subscription has ended.
-                let ids = subscribed
-                    .filter_map(|subscription| view.topic("", &subscription.topic))
-                    .filter(|topic| view.subscription(&consumer, topic).is_none_or(|state| !state.ended))
-                    .map(|topic| topic.id);
-                topics.entry(consumer.id).or_default().extend(ids);
-            }
+    /// Returns the topics that a consumer group, or one of its clustering members, subscribes to, by their ids.
+    pub(crate) fn consumed_topics(
+        view: &StateView,
+        consumer: &SubscriptionGroup,
+    ) -> BTreeMap<u32, Arc<Topic>> {
+        let subscriptions = view.subscriptions_of(consumer).into_iter().filter(|(.., state)| !state.ended);
+        let mut topics: BTreeMap<_, _> = subscriptions.map(|(_, topic, _)| (topic.id, topic)).collect();
+        for member in view.members(consumer).iter().filter(|member| !member.registration.broadcasting) {
+            let subscribed = member.registration.subscriptions.iter();
+            // A stopped member can stay registered after its subscription has ended.
+            let named = subscribed
+                .filter_map(|subscription| view.topic("", &subscription.topic))
+                .filter(|topic| view.subscription(consumer, topic).is_none_or(|state| !state.ended));
+            topics.extend(named.map(|topic| (topic.id, topic)));
         }
         topics
     }
@@ -137,19 +133,16 @@ impl AdminService {
     ) -> Result<BTreeSet<String>> {
         let view = leader.current().await?;
         let known = view.topic("", topic);
-        let subscribes = |group: &SubscriptionGroup| {
+        let is_subscribed = |group: &Arc<SubscriptionGroup>| {
             known.as_ref().and_then(|topic| view.subscription(group, topic)).is_some_and(|state| !state.ended)
         };
-        let mut groups = view.groups();
-        groups.retain(|group| {
-            group.namespace.is_empty() && (subscribes(group) || view.subscriber(group, "", topic).is_some())
-        });
-        let mut names: BTreeSet<_> = groups.iter().map(|group| group.name.clone()).collect();
-        self.visit_grpc_consumers(|client| {
-            if client.topics.iter().any(|used| used.topic == topic) {
-                names.insert(client.group.clone());
-            }
-        });
+        let mut groups = known.as_ref().map(|topic| view.groups_of(topic)).unwrap_or_default();
+        groups.retain(is_subscribed);
+        let with_members = Vec::from_iter(view.shared().members.read().groups_of(topic));
+        groups.extend(with_members.into_iter().filter_map(|group| view.group_by_id(group.id)));
+        let plain = groups.iter().filter(|group| group.namespace.is_empty());
+        let mut names: BTreeSet<_> = plain.map(|group| group.name.clone()).collect();
+        names.extend(self.broker.clients.grpc_groups_of(topic));
         Ok(names)
     }
 
@@ -161,26 +154,20 @@ impl AdminService {
 
     /// Like [`Self::select`], for one consumer group.
     fn consumed_by(&self, view: &StateView, name: &str, current: bool) -> Vec<Selection> {
-        let Some(consumer) = view.group("", name) else { return Vec::new() };
-        let topics = self.consumed_topics(view).remove(&consumer.id).unwrap_or_default();
-        self.select(view, [(consumer.id, topics)], current)
+        self.select(view, view.group("", name), current)
     }
 
-    /// Resolves the ids of consumer groups and their topics. With `current`, omits the topics that a group has dropped:
-    /// RocketMQ's tools compute the lag from the offsets.
+    /// Pairs consumer groups with their topics. With `current`, omits the topics that a group has dropped: RocketMQ's
+    /// tools compute the lag from the offsets.
     fn select(
         &self,
         view: &StateView,
-        consumed: impl IntoIterator<Item = (u32, BTreeSet<u32>)>,
+        consumers: impl IntoIterator<Item = Arc<SubscriptionGroup>>,
         current: bool,
     ) -> Vec<Selection> {
         let (mut selections, diagnosis) = (Vec::new(), Diagnosis::new(&self.broker));
-        for (id, topics) in consumed {
-            let Some(consumer) = view.group_by_id(id).filter(|group| group.namespace.is_empty()) else {
-                continue;
-            };
-            let topics = topics.into_iter().filter_map(|id| view.topic_by_id(id));
-            let topics = topics.filter(|topic| {
+        for consumer in consumers.into_iter().filter(|group| group.namespace.is_empty()) {
+            let topics = Self::consumed_topics(view, &consumer).into_values().filter(|topic| {
                 topic.namespace.is_empty() && !(current && diagnosis.has_dropped(view, &consumer, topic))
             });
             selections.extend(topics.map(|topic| Selection { consumer: Some(Arc::clone(&consumer)), topic }));
@@ -188,19 +175,13 @@ impl AdminService {
         selections
     }
 
-    fn visit_grpc_consumers(&self, mut each: impl FnMut(&Client)) {
-        self.broker.clients.visit(|_, client| {
-            if client.is_consumer() && client.protocol == "gRPC" {
-                each(client);
-            }
-        });
-    }
-
     /// Returns the progress of each selection in the local state.
     async fn progress(&self, view: &StateView, selections: Vec<Selection>) -> Result<Vec<TopicProgress>> {
         let queues: u64 = selections.iter().map(|selection| u64::from(selection.topic.queues)).sum();
         if queues > QUEUES_MAX {
             let text = format!("the report covers {queues} queues, the limit is {QUEUES_MAX}; name a topic");
+            mq_node::health::Limit::AdminResponse
+                .reached(format_args!("withheld {queues} queues from a RocketMQ tool"));
             return Err(BadRequest(text).into());
         }
         let view = view.clone();

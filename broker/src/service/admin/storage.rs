@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Instant;
 
-use mq_store::QueueId;
+use mq_store::{LogOffset, QueueId};
 
 use super::AdminService;
 use super::progress::unit_at;
@@ -56,21 +56,35 @@ fn measure(shared: &Shared, data: &Path, deadline: Instant) -> Result<Storage, B
     let disk = rustix::fs::statvfs(data).map_err(|error| BrokerError::Internal {
         detail: format!("failed to measure the file system of {}: {error}", data.display()),
     })?;
-    let topics = shared.catalog.read().topics();
-    let mut first = None;
-    for topic in topics {
-        if Instant::now() > deadline {
-            return Err(BrokerError::ReadTimeout { operation: "finding the oldest message" });
-        }
-        for queue in (0..topic.queues).map(|queue| QueueId::new(topic.id, topic.incarnation, queue)) {
-            let unit = unit_at(shared, queue, shared.queues.range(queue).0.0)?;
-            first = first.into_iter().chain(unit.map(|unit| unit.offset)).min();
-        }
-    }
-    let oldest = first.map(|offset| shared.records.read(offset)).transpose()?.flatten();
+    let oldest =
+        oldest_message(shared, deadline)?.map(|offset| shared.records.read(offset)).transpose()?.flatten();
     Ok(Storage {
         disk_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
         free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
         oldest_ms: oldest.map(|item| item.store_time),
     })
+}
+
+/// Returns the physical offset of the oldest message in a queue. It stays the oldest for as long as its queue has it.
+fn oldest_message(shared: &Shared, deadline: Instant) -> Result<Option<LogOffset>, BrokerError> {
+    let is_kept = |(_, queue, min): &(LogOffset, QueueId, u64)| {
+        shared.topic_of(*queue).is_some() && shared.queues.range(*queue).0.0 == *min
+    };
+    let known = *shared.oldest_message.lock();
+    let mut oldest = known.filter(is_kept);
+    let topics = if oldest.is_some() { Vec::new() } else { shared.catalog.read().topics() };
+    for topic in topics {
+        if Instant::now() > deadline {
+            return Err(BrokerError::ReadTimeout { operation: "finding the oldest message" });
+        }
+        for queue in (0..topic.queues).map(|queue| QueueId::new(topic.id, topic.incarnation, queue)) {
+            let min = shared.queues.range(queue).0.0;
+            oldest = oldest
+                .into_iter()
+                .chain(unit_at(shared, queue, min)?.map(|unit| (unit.offset, queue, min)))
+                .min();
+        }
+    }
+    *shared.oldest_message.lock() = oldest;
+    Ok(oldest.map(|(offset, ..)| offset))
 }

@@ -5,6 +5,7 @@
 
 pub mod producers;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -182,13 +183,66 @@ impl ClientSelector<'_> {
 #[derive(Debug)]
 pub struct Clients {
     limit: usize,
-    known: Mutex<FxHashMap<String, Client>>,
+    known: Mutex<Known>,
+}
+
+/// Pairs of a name and a client's key.
+type Index = BTreeSet<(String, String)>;
+
+#[derive(Debug, Default)]
+struct Known {
+    by_key: FxHashMap<String, Client>,
+    /// The keys of each consumer group's clients.
+    by_group: Index,
+    /// The keys of each topic's gRPC consumers.
+    by_topic: Index,
+}
+
+impl Known {
+    fn index(&mut self, key: &str, change: fn(&mut Index, (String, String))) {
+        let Some(client) = self.by_key.get(key).filter(|client| !client.group.is_empty()) else { return };
+        change(&mut self.by_group, (client.group.clone(), key.to_owned()));
+        for used in client.topics.iter().filter(|_| client.protocol == "gRPC") {
+            change(&mut self.by_topic, (used.topic.clone(), key.to_owned()));
+        }
+    }
+
+    fn insert(&mut self, key: &str, client: Client) {
+        let is_same = |old: &Client| old.group == client.group && old.topics == client.topics;
+        if let Some(old) = self.by_key.get_mut(key).filter(|old| is_same(old)) {
+            *old = client;
+        } else {
+            self.remove(key);
+            self.by_key.insert(key.to_owned(), client);
+            self.index(key, |index, entry| _ = index.insert(entry));
+        }
+    }
+
+    fn remove(&mut self, key: &str) -> Option<Client> {
+        self.index(key, |index, entry| _ = index.remove(&entry));
+        self.by_key.remove(key)
+    }
+
+    /// Iterates over the consumers that an index has for a name, and that have not expired.
+    fn consumers<'a>(
+        &'a self,
+        index: &'a Index,
+        name: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a Client)> {
+        let entries = index.range((name.to_owned(), String::new())..).take_while(move |(own, _)| own == name);
+        let clients = entries.filter_map(|(_, key)| Some((id_of(key), self.by_key.get(key)?)));
+        clients.filter(|(_, client)| client.is_consumer() && client.seen.elapsed() < EXPIRY)
+    }
+}
+
+fn id_of(key: &str) -> &str {
+    key.split_once('\0').map_or(key, |(id, _)| id)
 }
 
 impl Clients {
     /// Creates an empty table for at most `limit` clients.
     pub fn new(limit: usize) -> Self {
-        Self { limit, known: Mutex::new(FxHashMap::default()) }
+        Self { limit, known: Mutex::default() }
     }
 
     /// Records a heartbeat. A client with a known id replaces its entry but keeps its topics.
@@ -230,7 +284,7 @@ impl Clients {
     /// Adds a topic to a known remoting producer, whose heartbeats name none.
     pub(crate) fn sent(&self, id: &str, topic: &str) {
         let key = remoting_key(id, "");
-        if let Some(client) = self.known.lock().get_mut(&key)
+        if let Some(client) = self.known.lock().by_key.get_mut(&key)
             && !client.topics.iter().any(|known| known.topic == topic)
         {
             client.add_topic(TopicUse { topic: topic.to_owned(), expression: String::new(), sql: false });
@@ -239,7 +293,7 @@ impl Clients {
 
     fn upsert(&self, id: &str, mut client: Client, update: impl FnOnce(&mut Client)) {
         let mut known = self.known.lock();
-        if let Some(existing) = known.get_mut(id) {
+        if let Some(existing) = known.by_key.get_mut(id) {
             client.push |= existing.push;
             if client.node.is_some() && existing.node.is_none() && existing.connection.is_open() {
                 // The client is connected to several nodes. Prefer its direct requests to forwarded ones.
@@ -251,52 +305,51 @@ impl Clients {
                 if !client.announced && existing.announced {
                     client.client_type = existing.client_type;
                 }
-                (client.topics, client.omitted_topics) =
-                    (std::mem::take(&mut existing.topics), existing.omitted_topics);
+                (client.topics, client.omitted_topics) = (existing.topics.clone(), existing.omitted_topics);
             }
             client.announced |= existing.announced;
             client.request_timeout = existing.request_timeout;
-            update(&mut client);
-            *existing = client;
-            return;
-        }
-        if known.len() >= self.limit {
-            let now = Instant::now();
-            known.retain(|_, client| now.duration_since(client.seen) < EXPIRY);
-            if known.len() >= self.limit {
-                return;
-            }
+        } else if known.by_key.len() >= self.limit {
+            let event = format_args!(
+                "clients beyond {} are served, but not listed and their deliveries not renewed",
+                self.limit
+            );
+            return mq_node::health::Limit::Clients.reached(event);
         }
         update(&mut client);
-        known.insert(id.to_owned(), client);
+        known.insert(id, client);
     }
 
     /// Records the request timeout in the settings of a known client.
     pub(crate) fn set_request_timeout(&self, id: &str, timeout: Option<Duration>) {
-        if let Some(client) = self.known.lock().get_mut(id) {
+        if let Some(client) = self.known.lock().by_key.get_mut(id) {
             client.request_timeout = timeout.filter(|timeout| !timeout.is_zero());
         }
     }
 
     pub(crate) fn request_timeout(&self, id: &str) -> Option<Duration> {
-        self.known.lock().get(id)?.request_timeout
+        self.known.lock().by_key.get(id)?.request_timeout
     }
 
     /// Records activity of a known client.
     pub fn touch(&self, id: &str) {
-        if let Some(client) = self.known.lock().get_mut(id) {
+        if let Some(client) = self.known.lock().by_key.get_mut(id) {
             client.seen = Instant::now();
         }
     }
 
     /// Returns whether the client has announced itself and was active in the last `within`.
     pub fn seen_within(&self, id: &str, within: Duration) -> bool {
-        self.known.lock().get(id).is_some_and(|client| client.announced && client.seen.elapsed() < within)
+        self.known
+            .lock()
+            .by_key
+            .get(id)
+            .is_some_and(|client| client.announced && client.seen.elapsed() < within)
     }
 
     /// Returns whether the client is known to be a push consumer.
     pub fn is_push_consumer(&self, id: &str) -> bool {
-        self.known.lock().get(id).is_some_and(|client| client.push)
+        self.known.lock().by_key.get(id).is_some_and(|client| client.push)
     }
 
     /// Removes a client that has terminated.
@@ -306,12 +359,26 @@ impl Clients {
 
     /// Drops expired clients and calls `each` for the rest.
     pub fn visit(&self, mut each: impl FnMut(&str, &Client)) {
-        let now = Instant::now();
-        let mut known = self.known.lock();
-        known.retain(|_, client| now.duration_since(client.seen) < EXPIRY);
-        for (key, client) in known.iter() {
-            each(key.split_once('\0').map_or(key, |(id, _)| id), client);
+        let (now, mut known, mut expired) = (Instant::now(), self.known.lock(), Vec::new());
+        for (key, client) in &known.by_key {
+            match now.duration_since(client.seen) < EXPIRY {
+                true => each(id_of(key), client),
+                false => expired.push(key.clone()),
+            }
         }
+        expired.iter().for_each(|key| drop(known.remove(key)));
+    }
+
+    /// Returns whether a consumer group, as `namespace%name`, has a gRPC consumer.
+    pub(crate) fn has_grpc_consumers(&self, group: &str) -> bool {
+        let known = self.known.lock();
+        known.consumers(&known.by_group, group).any(|(_, client)| client.protocol == "gRPC")
+    }
+
+    /// Returns the consumer groups that have a gRPC consumer of a topic.
+    pub(crate) fn grpc_groups_of(&self, topic: &str) -> BTreeSet<String> {
+        let known = self.known.lock();
+        known.consumers(&known.by_topic, topic).map(|(_, client)| client.group.clone()).collect()
     }
 
     /// Returns up to `limit` connected clients with ids above `after`, ordered by id, and whether there are
@@ -323,11 +390,18 @@ impl Clients {
         limit: usize,
     ) -> (Vec<(String, Client)>, bool) {
         let mut found = Vec::new();
-        self.visit(|id, client| {
+        let mut add = |id: &str, client: &Client| {
             if id > after && client.connected() && selector.matches(client) {
                 found.push((id.to_owned(), client.clone()));
             }
-        });
+        };
+        match selector {
+            ClientSelector::Group(group) => {
+                let known = self.known.lock();
+                known.consumers(&known.by_group, group).for_each(|(id, client)| add(id, client));
+            }
+            ClientSelector::Topic(_) => self.visit(add),
+        }
         found.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let more = found.len() > limit;
         found.truncate(limit);

@@ -81,9 +81,13 @@ impl BrokerService {
             pop: shared_members.is_some(),
             shared_members: shared_members.unwrap_or(0),
         };
-        broker
+        let result = broker
             .propose_one(encode_command(command::REQUEST_MODE, &command), &group.name, term, deadline)
-            .await?;
+            .await;
+        if let Err(BrokerError::Invalid { detail }) = &result {
+            mq_node::health::Limit::RequestModes.reached(detail);
+        }
+        result?;
         let notice = PushRequest {
             broker_group: broker.name.clone(),
             recipient: Some(Recipient::ConsumerGroup(group.name.clone())),

@@ -2,7 +2,6 @@
 //!
 //! The log, the metrics, the admin tools and the console all report these results.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -24,21 +23,17 @@ const PER_KIND_MAX: usize = 8;
 /// A connection without a request for this long may be a leftover. Clients send a heartbeat every 30 s.
 const ACTIVE_MS: u64 = 35_000;
 
-/// The addresses of this node's connections, by consumer group, client id and broker group.
-type Connections = BTreeMap<String, BTreeMap<(String, String), Vec<String>>>;
 /// A topic, or an empty string for the whole group, and a description.
 type Finding = (String, String);
 
-/// One report on any number of groups. It reads each of this node's client tables at most once.
+/// One report on any number of groups.
 pub(crate) struct Diagnosis<'a> {
     service: &'a BrokerService,
-    grpc_groups: OnceCell<BTreeSet<String>>,
-    connections: OnceCell<Connections>,
 }
 
 impl<'a> Diagnosis<'a> {
     pub(crate) fn new(service: &'a BrokerService) -> Self {
-        Self { service, grpc_groups: OnceCell::new(), connections: OnceCell::new() }
+        Self { service }
     }
 
     /// Returns `own` and this node's other states. Clients send no heartbeats to a broker group without their topics.
@@ -72,7 +67,7 @@ impl<'a> Diagnosis<'a> {
             && !members.iter().any(may_read)
             && self.views(view).find_map(subscription).is_some_and(|state| !state.ended)
             && !self.is_reading(group, topic)
-            && !self.grpc_groups().contains(&resource_key(&group.namespace, &group.name))
+            && !self.service.clients.has_grpc_consumers(&resource_key(&group.namespace, &group.name))
     }
 
     /// Returns whether a client reads the topic without announcing it, as a pull consumer or RocketMQ's proxy may.
@@ -130,11 +125,20 @@ impl<'a> Diagnosis<'a> {
 
     /// A client has one connection to each node of a broker group, so only connections to the same node are compared.
     fn duplicate_ids(&self, group: &SubscriptionGroup, members: &[Arc<Member>]) -> Option<Finding> {
+        let since = self.service.clock.wall_ms().saturating_sub(ACTIVE_MS);
+        let mut connections = BTreeMap::<_, Vec<_>>::new();
+        for session in self.service.sessions.of_group(&group.name) {
+            let (id, address, seen) =
+                session.update(|info| (info.client_id.clone(), info.address.clone(), info.last_seen_ms));
+            if seen >= since {
+                connections.entry((id, session.broker_group.clone())).or_default().push(address);
+            }
+        }
         let is_shared = |((id, _), addresses): &(&(String, String), &Vec<String>)| {
             addresses.len() > 1
                 && members.iter().any(|member| member.client_id == *id && !member.registration.broadcasting)
         };
-        let ((id, _), addresses) = self.connections().get(&group.name)?.iter().find(is_shared)?;
+        let ((id, _), addresses) = connections.iter().find(is_shared)?;
         let description = format!(
             "The processes at {} and {} share the client id {id:?}. Both read the same queues, and locks do not keep \
              them apart. Give each its own instance name.",
@@ -155,33 +159,6 @@ impl<'a> Diagnosis<'a> {
             "The group has {count} consumers, but none of its topics has more than {most} queues. The others are idle."
         );
         (1..count).contains(&most).then_some((String::new(), description))
-    }
-
-    fn grpc_groups(&self) -> &BTreeSet<String> {
-        self.grpc_groups.get_or_init(|| {
-            let mut groups = BTreeSet::new();
-            self.service.clients.visit(|_, client| {
-                if client.is_consumer() && client.protocol == "gRPC" {
-                    groups.insert(client.group.clone());
-                }
-            });
-            groups
-        })
-    }
-
-    fn connections(&self) -> &Connections {
-        self.connections.get_or_init(|| {
-            let (mut all, since) =
-                (Connections::new(), self.service.clock.wall_ms().saturating_sub(ACTIVE_MS));
-            for session in self.service.sessions.local() {
-                let info = session.info();
-                for group in info.consumer_groups.into_iter().filter(|_| info.last_seen_ms >= since) {
-                    let client = (info.client_id.clone(), session.broker_group.clone());
-                    all.entry(group).or_default().entry(client).or_default().push(info.address.clone());
-                }
-            }
-            all
-        })
     }
 }
 

@@ -2,7 +2,8 @@
 //! their mistakes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::convert::Infallible;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -10,6 +11,7 @@ use mq_node::health::Task;
 use mq_protocol::cluster::ConsumerProblem;
 use mq_runtime::ticks;
 use mq_store::Term;
+use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -19,38 +21,71 @@ use crate::group::BrokerGroup;
 use crate::group::members::contacts::{MemberId, Presence};
 use crate::model::{BrokerError, PushCommand, PushRequest, Recipient};
 use crate::service::BrokerService;
+use crate::state::members::Members;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Clients rebalance every 20 s without a notice.
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(25);
 /// Lease time between two scans of all members.
 const SILENCE_SCAN_MS: u64 = 5_000;
 const CONCURRENT_NOTIFICATIONS: usize = 64;
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of diagnoses after which a lasting problem is logged again: 10 minutes.
+/// The groups that are diagnosed at once, and the pause before the next ones.
+const DIAGNOSIS_STEP: (usize, Duration) = (64, Duration::from_millis(200));
+/// The number of diagnoses after which a lasting problem is logged again: 10 minutes, or longer with many groups.
 const DIAGNOSES_PER_LINE: u64 = 120;
 
 /// Runs whenever this node leads `broker`, until `stop` is cancelled.
 pub(crate) async fn run(service: Arc<BrokerService>, broker: Arc<BrokerGroup>, stop: CancellationToken) {
     let mut leadership = broker.leadership();
+    let announced = Mutex::new(Mark::default());
     let terms = async {
         while let Ok(term) = leadership.wait_for(|now| now.me && now.ready).await.map(|now| now.term) {
             tokio::select! {
-                () = notify_members(&service, &broker) => {}
+                () = notify_members(&service, &broker, &announced) => {}
                 () = remove_members(&service, &broker, term) => {}
                 () = log_problems(&service, &broker) => {}
                 _ = leadership.wait_for(|now| !now.me || !now.ready || now.term != term) => {}
             }
         }
     };
-    stop.run_until_cancelled(terms).await;
+    stop.run_until_cancelled(async {
+        tokio::select! {
+            () = terms => {}
+            never = mark_announced(&broker, &announced) => match never {},
+        }
+    })
+    .await;
+}
+
+/// A revision of the members. It means nothing once a snapshot has replaced them.
+#[derive(Default)]
+struct Mark(Weak<RwLock<Members>>, u64);
+
+/// Keeps the revision up to which all members have noticed the changes, at the latest in a periodic rebalance.
+async fn mark_announced(broker: &BrokerGroup, announced: &Mutex<Mark>) -> Infallible {
+    loop {
+        let members = broker.open().map(|open| Arc::clone(&open.view.shared().members));
+        let mark = members.map(|members| Mark(Arc::downgrade(&members), members.read().revision()));
+        let mut leadership = broker.leadership();
+        let has_leader = leadership.borrow_and_update().leader.is_some();
+        sleep(REBALANCE_INTERVAL).await;
+        if let Some(mark) = mark.ok().filter(|_| has_leader && leadership.has_changed().is_ok_and(|it| !it)) {
+            *announced.lock() = mark;
+        }
+    }
 }
 
 /// Follows the applied state instead of the requests, so that a change whose request timed out is announced too. The
-/// first round covers every group, since the previous leader may not have announced its last changes.
+/// first round covers the recent changes, since the previous leader may not have announced them.
 ///
 /// Every notice is repeated once: a starting consumer is spared the first, and an ordered one may have asked for a lock
 /// before the previous holder released it.
-async fn notify_members(service: &BrokerService, broker: &BrokerGroup) {
-    let mut revision = 0;
+async fn notify_members(service: &BrokerService, broker: &BrokerGroup, announced: &Mutex<Mark>) {
+    let mut revision = broker.open().map_or(0, |open| {
+        let Mark(members, revision) = &*announced.lock();
+        if members.ptr_eq(&Arc::downgrade(&open.view.shared().members)) { *revision } else { 0 }
+    });
     let mut repeats: Vec<(Instant, String)> = Vec::new();
     loop {
         let mut groups = BTreeSet::new();
@@ -88,7 +123,12 @@ async fn log_problems(service: &BrokerService, broker: &BrokerGroup) {
         let Ok(open) = broker.open() else { continue };
         let (previous, diagnosis) = (std::mem::take(&mut counts), Diagnosis::new(service));
         let (_, groups) = open.view.shared().members.read().changed_since(0);
-        for consumer in groups.into_iter().filter_map(|group| open.view.group_by_id(group.id)) {
+        for (number, consumer) in
+            (1..).zip(groups.into_iter().filter_map(|group| open.view.group_by_id(group.id)))
+        {
+            if number % DIAGNOSIS_STEP.0 == 0 {
+                sleep(DIAGNOSIS_STEP.1).await;
+            }
             for ConsumerProblem { kind, topic, description } in diagnosis.problems(open, &consumer) {
                 let key = (consumer.id, kind.clone(), topic);
                 let count = previous.get(&key).map_or(0, |count| count + 1);

@@ -5,7 +5,9 @@
 mod events;
 mod health;
 mod lag;
+mod names;
 mod pending;
+mod quotas;
 mod refresh;
 pub(crate) mod sampler;
 mod series;
@@ -25,6 +27,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use rustc_hash::FxHashMap;
 
+use self::names::OwnNames;
+use self::series::Series;
 pub(crate) use self::traffic::{Flow, History};
 use self::traffic::{Traffic, Volume};
 use crate::config::{BrokerConfig, Config};
@@ -198,18 +202,21 @@ define_metrics! {
         lag: lag::LagMetrics,
         events: events::EventMetrics,
         pending: pending::PendingMetrics,
+        quotas: quotas::QuotaMetrics,
         storage: storage::StorageMetrics,
+        own_topics: OwnNames,
+        own_groups: OwnNames,
         last_terms: Mutex<Vec<(String, u64)>>,
         series: Mutex<ActiveSeries>,
         /// By broker group.
         traffic: Mutex<FxHashMap<String, Traffic>>,
     }
     fn register_traffic {
-        messages_in: Family<InLabels, Counter> = "rocketmq_messages_in", "Messages stored",
-        bytes_in: Family<InLabels, Counter> = "rocketmq_throughput_in", "Message body bytes stored",
-        message_size: Histograms<InLabels> [size_histogram] = "rocketmq_message_size", "Body size in bytes",
-        messages_out: Family<OutLabels, Counter> = "rocketmq_messages_out", "Messages delivered",
-        bytes_out: Family<OutLabels, Counter> = "rocketmq_throughput_out", "Message body bytes delivered",
+        messages_in: Series<InLabels, Counter> = "rocketmq_messages_in", "Messages stored",
+        bytes_in: Series<InLabels, Counter> = "rocketmq_throughput_in", "Message body bytes stored",
+        message_size: Series<InLabels, Histogram> [size_histogram] = "rocketmq_message_size", "Body size in bytes",
+        messages_out: Series<OutLabels, Counter> = "rocketmq_messages_out", "Messages delivered",
+        bytes_out: Series<OutLabels, Counter> = "rocketmq_throughput_out", "Message body bytes delivered",
         topic_creations: Histograms<InvocationLabels> [create_histogram] =
             "rocketmq_topic_create_execution_time_milliseconds", "Time to create or update a topic on request",
         group_creations: Histograms<InvocationLabels> [create_histogram] =
@@ -219,15 +226,17 @@ define_metrics! {
     fn register_node {
         rpc_latency: Histograms<RpcLabels> [latency_histogram] = "rocketmq_rpc_latency",
             "Request latency in milliseconds",
-        producer_connections: Family<Connection, Gauge> = "rocketmq_producer_connections",
+        producer_connections: Series<Connection> = "rocketmq_producer_connections",
             "Recently active producers",
-        consumer_connections: Family<Connection, Gauge> = "rocketmq_consumer_connections",
+        consumer_connections: Series<Connection> = "rocketmq_consumer_connections",
             "Recently active consumers",
         topics: Gauge = "rocketmq_topic_number", "Number of topics",
         subscription_groups: Gauge = "rocketmq_consumer_group_number", "Number of consumer groups",
     }
     fn register_raftmq {
         duplicates: Family<BrokerGroupLabel, Counter> = "raftmq_repeats", "Duplicate sends not stored again",
+        failed_one_way_sends: Counter = "raftmq_failed_one_way_sends",
+            "One-way sends that failed, which their producers cannot notice",
         inflate_failures: Counter = "raftmq_inflate_failures",
             "Compressed bodies delivered as stored because they did not inflate",
         in_flight_messages: GroupGauge = "raftmq_in_flight_messages", "Unacknowledged deliveries",
@@ -235,11 +244,11 @@ define_metrics! {
         half_messages: GroupGauge = "raftmq_half_messages", "Half messages awaiting commit or rollback",
         expired_transactions: GroupGauge = "raftmq_given_up_transactions",
             "Transactions that expired after their last check",
-        skipped: Family<SubscriptionLabel, Gauge> = "raftmq_skipped_messages",
+        skipped: Series<SubscriptionLabel> = "raftmq_skipped_messages",
             "Messages purged by retention before the consumer group received them",
-        skipped_by_reason: Family<SkipLabel, Gauge> = "raftmq_consumer_skipped_messages",
+        skipped_by_reason: Series<SkipLabel> = "raftmq_consumer_skipped_messages",
             "Messages that a consumer group has passed without acknowledging them, by reason: retention, reset or restore",
-        filters: Family<SubscriptionLabel, Gauge> = "raftmq_contradicting_filters",
+        filters: Series<SubscriptionLabel> = "raftmq_contradicting_filters",
             "Distinct filters that the members of a consumer group use for a topic, if more than one",
         term: GroupGauge = "raftmq_term", "Current Raft term",
         term_changes: Family<BrokerGroupLabel, Counter> = "raftmq_term_changes",
@@ -251,7 +260,7 @@ define_metrics! {
         apply_lag: GroupGauge = "raftmq_apply_lag_entries", "Committed entries not yet applied",
         uncommitted_bytes: GroupGauge = "raftmq_uncommitted_bytes", "Bytes proposed but not yet applied",
         uncommitted_bytes_max: GroupGauge = "raftmq_uncommitted_bytes_max",
-            "Current limit on bytes proposed but not yet applied: about one second of the group's throughput",
+            "Limit on bytes proposed but not yet applied",
         snapshot_done: Family<TransferLabel, Gauge> = "raftmq_snapshot_done_bytes",
             "Bytes transferred so far by a running snapshot transfer",
         snapshot_bytes: Family<TransferLabel, Gauge> = "raftmq_snapshot_bytes",
@@ -270,12 +279,33 @@ define_metrics! {
     }
 }
 
-/// The label sets in use, tracked so that the series of deleted topics can be removed. Each has its volume since the
-/// last refresh.
+/// The traffic of each topic and subscription. Several can share their series.
 #[derive(Debug, Default)]
 struct ActiveSeries {
-    incoming: FxHashMap<InLabels, Volume>,
-    outgoing: FxHashMap<OutLabels, Volume>,
+    incoming: FxHashMap<InLabels, (Counters, Histogram)>,
+    outgoing: FxHashMap<OutLabels, Counters>,
+}
+
+#[derive(Debug)]
+struct Counters {
+    /// Of messages and of bytes.
+    exported: [Counter; 2],
+    since_refresh: Volume,
+}
+
+impl Counters {
+    fn new<L: Clone + Eq + std::hash::Hash>(labels: &L, families: [&Series<L, Counter>; 2]) -> Self {
+        Self {
+            exported: families.map(|family| family.get_or_create(labels.clone())),
+            since_refresh: Volume::default(),
+        }
+    }
+
+    fn add(&mut self, volume: Volume) {
+        self.exported[0].inc_by(volume.messages);
+        self.exported[1].inc_by(volume.bytes);
+        self.since_refresh += volume;
+    }
 }
 
 impl Metrics {
@@ -290,7 +320,9 @@ impl Metrics {
             [only] => &only.name,
             _ => &config.node,
         };
-        Self { cluster: label_value(&config.cluster), node_id: label_value(node_id), ..Self::default() }
+        let [own_topics, own_groups] = [config.limits.metric_names_max as usize; 2].map(OwnNames::new);
+        let (cluster, node_id) = (label_value(&config.cluster), label_value(node_id));
+        Self { cluster, node_id, own_topics, own_groups, ..Self::default() }
     }
 
     /// Adds all metrics to `registry`.
@@ -314,6 +346,8 @@ impl Metrics {
             self.rpc_latency.clone(),
         );
         self.register_raftmq(registry);
+        self.events.register_raftmq(registry);
+        self.quotas.register(registry);
         self.storage.register_raftmq(registry);
         self.health.register(registry);
     }
@@ -345,14 +379,18 @@ impl Metrics {
                 message_type: message_type_label(run[0].0),
                 is_system: "false",
             };
-            let (messages, bytes) = (run.len() as u64, run.iter().map(|(_, bytes)| bytes).sum());
-            self.messages_in.get_or_create(&labels).inc_by(messages);
-            self.bytes_in.get_or_create(&labels).inc_by(bytes);
-            let histogram = self.message_size.get_or_create(&labels);
+            let mut series = self.series.lock();
+            let (counters, sizes) = series.incoming.entry(labels).or_insert_with_key(|labels| {
+                let own = InLabels { topic: self.own_topics.label(labels.topic.clone()), ..labels.clone() };
+                (
+                    Counters::new(&own, [&self.messages_in, &self.bytes_in]),
+                    self.message_size.get_or_create(own),
+                )
+            });
+            counters
+                .add(Volume { messages: run.len() as u64, bytes: run.iter().map(|(_, bytes)| bytes).sum() });
             #[expect(clippy::cast_precision_loss, reason = "bodies are small")]
-            run.iter().for_each(|(_, bytes)| histogram.observe(*bytes as f64));
-            drop(histogram);
-            *self.series.lock().incoming.entry(labels).or_default() += Volume { messages, bytes };
+            run.iter().for_each(|(_, bytes)| sizes.observe(*bytes as f64));
         }
     }
 
@@ -370,11 +408,26 @@ impl Metrics {
                 is_system: "false",
                 is_retry: if is_retry(&run[0]) { "true" } else { "false" },
             };
-            let (messages, bytes) = (run.len() as u64, run.iter().map(size).sum());
-            self.messages_out.get_or_create(&labels).inc_by(messages);
-            self.bytes_out.get_or_create(&labels).inc_by(bytes);
-            *self.series.lock().outgoing.entry(labels).or_default() += Volume { messages, bytes };
+            let volume = Volume { messages: run.len() as u64, bytes: run.iter().map(size).sum() };
+            let new = |labels: &OutLabels| {
+                Counters::new(&self.own_subscription(labels.clone()), [&self.messages_out, &self.bytes_out])
+            };
+            self.series.lock().outgoing.entry(labels).or_insert_with_key(new).add(volume);
         }
+    }
+
+    fn own_topic(&self, labels: TopicLabels) -> TopicLabels {
+        TopicLabels { topic: self.own_topics.label(labels.topic), ..labels }
+    }
+
+    fn own_subscription(&self, labels: OutLabels) -> OutLabels {
+        let (topic, consumer_group) =
+            (self.own_topics.label(labels.topic), self.own_groups.label(labels.consumer_group));
+        OutLabels { topic, consumer_group, ..labels }
+    }
+
+    pub(crate) fn one_way_send_failed(&self) {
+        self.failed_one_way_sends.inc();
     }
 
     /// Records a request to create or update a topic.

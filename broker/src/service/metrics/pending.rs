@@ -8,7 +8,6 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::registry::Registry;
 use rustc_hash::FxHashMap;
 
-use super::refresh::Existing;
 use super::series::Series;
 use super::{NodeLabel, TopicLabels, define_metrics};
 use crate::group::BrokerGroup;
@@ -168,10 +167,11 @@ impl PendingScans {
 }
 
 impl PendingMetrics {
-    pub(super) fn publish(&self, groups: &[Pending]) {
+    pub(super) fn publish(&self, groups: &[Pending], own: impl Fn(TopicLabels) -> TopicLabels) {
+        let own = |(labels, count): &(TopicLabels, u64)| (own(labels.clone()), *count);
         let node = |group: &Pending| NodeLabel { node_id: group.node_id.clone() };
-        self.timers.set_all(groups.iter().flat_map(|group| group.timers.iter().cloned()));
-        self.halves.set_all(groups.iter().flat_map(|group| group.halves.iter().cloned()));
+        self.timers.set_all(groups.iter().flat_map(|group| group.timers.iter().map(own)));
+        self.halves.set_all(groups.iter().flat_map(|group| group.halves.iter().map(own)));
         self.overdue.set_all(groups.iter().map(|group| (node(group), group.overdue)));
         self.overdue_ms.set_all(groups.iter().map(|group| (node(group), group.overdue_ms)));
         self.due_within.set_all(groups.iter().flat_map(|group| {
@@ -180,16 +180,14 @@ impl PendingMetrics {
         }));
     }
 
-    /// Removes the series of deleted topics and of broker groups that this node no longer leads.
-    pub(super) fn remove_stale(&self, existing: &Existing<'_>) {
+    /// Removes the series of the broker groups that this node no longer leads.
+    pub(super) fn retain_led(&self, leads: impl Fn(&str) -> bool) {
         for gauges in [&self.timers, &self.halves] {
-            gauges.retain(|labels| {
-                existing.leads(&labels.node_id) && existing.has_topic(&labels.node_id, &labels.topic)
-            });
+            gauges.retain(|labels| leads(&labels.node_id));
         }
         for gauges in [&self.overdue, &self.overdue_ms] {
-            gauges.retain(|labels| existing.leads(&labels.node_id));
+            gauges.retain(|labels| leads(&labels.node_id));
         }
-        self.due_within.retain(|labels| existing.leads(&labels.node_id));
+        self.due_within.retain(|labels| leads(&labels.node_id));
     }
 }

@@ -6,82 +6,56 @@ use mq_protocol::names::resource_key;
 use mq_runtime::clock::SystemClock;
 use rustc_hash::{FxHashMap, FxHashSet};
 
+use super::names::OTHER;
 use super::{
-    BrokerGroupLabel, Connection, Flow, LABEL_CHARS_MAX, Metrics, SkipLabel, SubscriptionLabel,
-    TransferLabel, UNKNOWN_GROUP, is_serving_leader, label_value, signed,
+    BrokerGroupLabel, Connection, Counters, Flow, InLabels, LABEL_CHARS_MAX, Metrics, OutLabels, SkipLabel,
+    SubscriptionLabel, TransferLabel, UNKNOWN_GROUP, is_serving_leader, label_value, signed,
 };
 use crate::group::{BrokerGroup, Groups};
 use crate::service::clients::Clients;
 use crate::state::{SubscriptionGroup, Topic};
 
-/// The label values of one broker group's topics and consumer groups.
+/// What may have series.
 #[derive(Default)]
-struct Names {
-    topics: FxHashSet<String>,
-    /// With and without their namespace: the delivery counters omit it.
+pub(super) struct Existing<'a> {
+    /// By broker group.
+    topics: FxHashMap<&'a str, FxHashSet<String>>,
+    /// Of all broker groups, because a consumer group may so far exist only in another one.
     consumer_groups: FxHashSet<String>,
-    leads: bool,
+    /// Those of them that have a namespace, without it. The delivery counters omit it.
+    short_names: FxHashSet<String>,
 }
 
-/// What may have series, by broker group.
-#[derive(Default)]
-pub(super) struct Existing<'a>(FxHashMap<&'a str, Names>);
-
 impl Existing<'_> {
-    pub(super) fn leads(&self, broker_group: &str) -> bool {
-        self.0.get(broker_group).is_some_and(|names| names.leads)
-    }
-
     pub(super) fn has_topic(&self, broker_group: &str, topic: &str) -> bool {
-        self.0.get(broker_group).is_some_and(|names| names.topics.contains(topic))
+        self.topics.get(broker_group).is_some_and(|topics| topics.contains(topic) || topic == OTHER)
     }
 
-    /// The consumer group may so far exist only in another broker group.
+    fn has_group(&self, name: &str) -> bool {
+        self.consumer_groups.contains(name) || self.short_names.contains(name) || name == OTHER
+    }
+
     pub(super) fn has_subscription(&self, broker_group: &str, topic: &str, consumer_group: &str) -> bool {
-        self.has_topic(broker_group, topic)
-            && self.0.values().any(|names| names.consumer_groups.contains(consumer_group))
+        self.has_topic(broker_group, topic) && self.has_group(consumer_group)
     }
 }
 
 impl Metrics {
-    /// Samples the gauges. Called about once a second.
+    /// Samples the gauges that need no disk reads.
     pub fn refresh(&self, groups: &Groups, clients: &Clients) {
-        let mut topics = FxHashSet::default();
-        let mut existing = Existing::default();
-        let mut group_names = FxHashSet::default();
-        self.skipped.clear();
-        self.skipped_by_reason.clear();
-        self.filters.clear();
+        self.refresh_groups(groups);
+        self.refresh_names(groups, clients);
+    }
+
+    /// Samples the gauges of the broker groups. Called about once a second.
+    pub(crate) fn refresh_groups(&self, groups: &Groups) {
         self.snapshot_done.clear();
         self.snapshot_bytes.clear();
         for group in groups.iter() {
             let label = BrokerGroupLabel { group: group.name.clone() };
             if let Ok(open) = group.open() {
-                let names: &mut Names = existing.0.entry(group.name.as_str()).or_default();
-                names.leads = is_serving_leader(group);
-                names.topics.extend(open.view.topics().iter().map(|t| resource_key(&t.namespace, &t.name)));
-                topics.extend(names.topics.iter().cloned());
-                let known = open.view.groups();
-                names.consumer_groups.extend(known.iter().map(|g| g.name.clone()));
-                let qualified = known.iter().map(|g| resource_key(&g.namespace, &g.name));
-                names.consumer_groups.extend(qualified.clone());
-                group_names.extend(qualified);
-                self.events.collect(group, open);
+                self.collect_events(group, open);
                 self.log_floor.get_or_create(&label).set(signed(open.view.floor().offset.0));
-                for (consumer, topic, count) in open.view.skipped() {
-                    self.skipped.get_or_create(&subscription(group, &topic, &consumer)).set(signed(count));
-                }
-                for (consumer, topic, counts) in open.view.skip_counts() {
-                    for (reason, count) in counts.by_reason().into_iter().filter(|(_, count)| *count > 0) {
-                        let labels =
-                            SkipLabel { reason, subscription: subscription(group, &topic, &consumer) };
-                        self.skipped_by_reason.get_or_create(&labels).set(signed(count));
-                    }
-                }
-                for conflict in open.consumer.filter_conflicts() {
-                    let labels = subscription(group, &conflict.topic, &conflict.group);
-                    self.filters.get_or_create(&labels).set(signed(conflict.count() as u64));
-                }
                 self.in_flight_messages.get_or_create(&label).set(signed(open.view.in_flight()));
                 self.index_lag_bytes.get_or_create(&label).set(signed(open.view.index_lag()));
                 let pending = [&self.delayed, &self.half_messages, &self.expired_transactions];
@@ -97,15 +71,64 @@ impl Metrics {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             self.tasks.set(signed(runtime.metrics().num_alive_tasks() as u64));
         }
+        let led =
+            Vec::from_iter(groups.iter().filter(|group| is_serving_leader(group)).map(|group| &*group.name));
+        self.lag.retain_led(|name| led.contains(&name));
+        self.pending.retain_led(|name| led.contains(&name));
+        self.storage.refresh(groups);
+    }
+
+    /// Samples what concerns single topics, consumer groups and clients.
+    pub(super) fn refresh_names(&self, groups: &Groups, clients: &Clients) {
+        let (mut existing, mut group_names) = (Existing::default(), FxHashSet::default());
+        let (mut skipped, mut by_reason, mut filters) = (Vec::new(), Vec::new(), Vec::new());
+        for (group, open) in groups.iter().filter_map(|group| Some((group, group.open().ok()?))) {
+            let topics =
+                open.view.topics().into_iter().map(|topic| resource_key(&topic.namespace, &topic.name));
+            existing.topics.insert(&group.name, topics.collect());
+            for known in open.view.groups() {
+                existing.short_names.extend((!known.namespace.is_empty()).then(|| known.name.clone()));
+                group_names.insert(resource_key(&known.namespace, &known.name));
+            }
+            for (consumer, topic, counts) in open.view.skip_counts() {
+                let subscription = self.subscription(group, &topic, &consumer);
+                skipped.extend((counts.retention > 0).then(|| (subscription.clone(), counts.retention)));
+                for (reason, count) in counts.by_reason().into_iter().filter(|(_, count)| *count > 0) {
+                    by_reason.push((SkipLabel { reason, subscription: subscription.clone() }, count));
+                }
+            }
+            for conflict in open.consumer.filter_conflicts() {
+                filters.push((
+                    self.subscription(group, &conflict.topic, &conflict.group),
+                    conflict.count() as u64,
+                ));
+            }
+        }
+        self.skipped.set_all(skipped);
+        self.skipped_by_reason.set_all(by_reason);
+        self.filters.set_all(filters);
         if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
             self.open_files.set(signed(open.count() as u64));
         }
-        self.topics.set(signed(topics.len() as u64));
+        self.topics.set(signed(FxHashSet::from_iter(existing.topics.values().flatten()).len() as u64));
         self.subscription_groups.set(signed(group_names.len() as u64));
+        self.refresh_clients(clients, &group_names);
+        existing.consumer_groups = group_names;
         self.refresh_traffic(&existing);
         self.remove_deleted(&existing);
-        self.storage.refresh(groups);
-        self.refresh_clients(clients, &group_names);
+    }
+
+    fn subscription(
+        &self,
+        group: &BrokerGroup,
+        topic: &Topic,
+        consumer: &SubscriptionGroup,
+    ) -> SubscriptionLabel {
+        SubscriptionLabel {
+            group: group.name.clone(),
+            topic: self.own_topics.label(resource_key(&topic.namespace, &topic.name)),
+            consumer_group: self.own_groups.label(resource_key(&consumer.namespace, &consumer.name)),
+        }
     }
 
     fn refresh_log(&self, group: &BrokerGroup, label: &BrokerGroupLabel) {
@@ -144,20 +167,23 @@ impl Metrics {
 
     /// Moves the volumes since the last refresh to the histories, and samples those.
     fn refresh_traffic(&self, existing: &Existing<'_>) {
+        let mut volumes = Vec::new();
+        let mut take = |node_id: &String, counters: &mut Counters, total: Flow, flow: &dyn Fn() -> Flow| {
+            let volume = std::mem::take(&mut counters.since_refresh);
+            volumes.extend((volume.messages > 0).then(|| (node_id.clone(), [total, flow()], volume)));
+        };
+        for (labels, (counters, _)) in &mut self.series.lock().incoming {
+            take(&labels.node_id, counters, Flow::Stored, &|| Flow::StoredIn { topic: labels.topic.clone() });
+        }
+        for (OutLabels { node_id, topic, consumer_group, .. }, counters) in &mut self.series.lock().outgoing {
+            let flow = || Flow::DeliveredTo { topic: topic.clone(), consumer_group: consumer_group.clone() };
+            take(node_id, counters, Flow::Delivered, &flow);
+        }
         let mut traffic = self.traffic.lock();
-        let mut series = self.series.lock();
-        for (labels, volume) in series.incoming.iter_mut().filter(|(_, volume)| volume.messages > 0) {
-            let group = traffic.entry(labels.node_id.clone()).or_default();
-            group.add(Flow::StoredIn { topic: labels.topic.clone() }, *volume);
-            group.add(Flow::Stored, std::mem::take(volume));
+        for (node_id, flows, volume) in volumes {
+            let group = traffic.entry(node_id).or_default();
+            flows.into_iter().for_each(|flow| group.add(flow, volume));
         }
-        for (labels, volume) in series.outgoing.iter_mut().filter(|(_, volume)| volume.messages > 0) {
-            let group = traffic.entry(labels.node_id.clone()).or_default();
-            let (topic, consumer_group) = (labels.topic.clone(), labels.consumer_group.clone());
-            group.add(Flow::DeliveredTo { topic, consumer_group }, *volume);
-            group.add(Flow::Delivered, std::mem::take(volume));
-        }
-        drop(series);
         let (now, wall_ms) = (Instant::now(), SystemClock::wall_now_ms());
         for (name, group) in traffic.iter_mut() {
             group.flows.retain(|flow, _| match flow {
@@ -173,60 +199,56 @@ impl Metrics {
 
     /// Removes the series of topics and consumer groups that their broker group no longer has.
     fn remove_deleted(&self, existing: &Existing<'_>) {
-        self.lag.remove_stale(existing);
-        self.pending.remove_stale(existing);
+        let has_topic = |labels: &InLabels| existing.has_topic(&labels.node_id, &labels.topic);
+        let has_subscription = |labels: &OutLabels| {
+            existing.has_subscription(&labels.node_id, &labels.topic, &labels.consumer_group)
+        };
+        self.own_topics.retain(|topic| existing.topics.values().any(|topics| topics.contains(topic)));
+        self.own_groups.retain(|group| existing.has_group(group));
         self.events.remove_deleted(existing);
+        // Held throughout, so that no counter stays in use after its series is gone.
         let mut series = self.series.lock();
-        series.incoming.retain(|labels, _| {
-            let keep = existing.has_topic(&labels.node_id, &labels.topic);
-            if !keep {
-                self.messages_in.remove(labels);
-                self.bytes_in.remove(labels);
-                self.message_size.remove(labels);
-            }
-            keep
-        });
-        series.outgoing.retain(|labels, _| {
-            let keep = existing.has_subscription(&labels.node_id, &labels.topic, &labels.consumer_group);
-            if !keep {
-                self.messages_out.remove(labels);
-                self.bytes_out.remove(labels);
-            }
-            keep
-        });
+        let before = (series.incoming.len(), series.outgoing.len());
+        series.incoming.retain(|labels, _| has_topic(labels));
+        series.outgoing.retain(|labels, _| has_subscription(labels));
+        if before != (series.incoming.len(), series.outgoing.len()) {
+            self.message_size.retain(has_topic);
+            [&self.messages_in, &self.bytes_in].into_iter().for_each(|counters| counters.retain(has_topic));
+            [&self.messages_out, &self.bytes_out]
+                .into_iter()
+                .for_each(|counters| counters.retain(has_subscription));
+        }
     }
 
     fn refresh_clients(&self, clients: &Clients, groups: &FxHashSet<String>) {
-        self.producer_connections.clear();
-        self.consumer_connections.clear();
-        let short = |text: &str| label_value(&text.chars().take(LABEL_CHARS_MAX).collect::<String>());
+        // Sends need the table's lock, so the labels are made later.
+        let mut all = Vec::new();
         clients.visit(|_, client| {
+            let texts = [&client.group, &client.language, &client.version].map(String::clone);
+            all.push((texts, client.protocol, client.is_consumer()));
+        });
+        let short = |text: &str| label_value(&text.chars().take(LABEL_CHARS_MAX).collect::<String>());
+        let (mut producers, mut consumers) = (Vec::new(), Vec::new());
+        for ([group, language, version], protocol_type, is_consumer) in all {
             let labels = Connection {
                 // Only existing groups become label values, so that clients cannot create arbitrary series.
-                consumer_group: match client.group.is_empty() || groups.contains(&client.group) {
-                    true => client.group.clone(),
-                    false => UNKNOWN_GROUP.to_owned(),
+                consumer_group: match group {
+                    group if group.is_empty() => group,
+                    group if groups.contains(&group) => self.own_groups.label(group),
+                    _ => UNKNOWN_GROUP.to_owned(),
                 },
-                language: match client.language.as_str() {
-                    // The Node.js client reports its language as "HTTP".
-                    "HTTP" => "node_js".to_owned(),
-                    language => short(language).to_lowercase(),
+                // The Node.js client reports its language as "HTTP".
+                language: if language == "HTTP" {
+                    "node_js".to_owned()
+                } else {
+                    short(&language).to_lowercase()
                 },
-                version: short(&client.version),
-                protocol_type: client.protocol,
+                version: short(&version),
+                protocol_type,
             };
-            match client.is_consumer() {
-                true => self.consumer_connections.get_or_create(&labels).inc(),
-                false => self.producer_connections.get_or_create(&labels).inc(),
-            };
-        });
-    }
-}
-
-fn subscription(group: &BrokerGroup, topic: &Topic, consumer: &SubscriptionGroup) -> SubscriptionLabel {
-    SubscriptionLabel {
-        group: group.name.clone(),
-        topic: resource_key(&topic.namespace, &topic.name),
-        consumer_group: resource_key(&consumer.namespace, &consumer.name),
+            if is_consumer { &mut consumers } else { &mut producers }.push((labels, 1));
+        }
+        self.producer_connections.set_all(producers);
+        self.consumer_connections.set_all(consumers);
     }
 }

@@ -1,4 +1,4 @@
-//! Samples the gauges that need disk reads. A scrape only encodes the last sample, so its cost does not depend on the
+//! Samples the gauges that need disk reads, or whose cost grows with the number of topics, groups or clients. A scrape only encodes the last sample, so its cost does not depend on the
 //! number of queues or of pending messages.
 
 use std::cell::LazyCell;
@@ -12,13 +12,14 @@ use tokio_util::sync::CancellationToken;
 use super::pending::PendingScans;
 use super::storage::Measurements;
 use super::{is_serving_leader, lag};
+use crate::service::BrokerService;
 use crate::service::admin::AdminService;
 use crate::service::members::Diagnosis;
 
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The pause after a sample, as a multiple of its duration. Sampling then takes a tenth of one thread.
-const PAUSE_FACTOR: u32 = 9;
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// The pause after a sample, as a multiple of its duration. Sampling then takes 2 % of one thread.
+const PAUSE_FACTOR: u32 = 49;
 
 /// Samples until `stop` is cancelled.
 pub(crate) async fn run(admin: Arc<AdminService>, stop: CancellationToken) {
@@ -27,7 +28,12 @@ pub(crate) async fn run(admin: Arc<AdminService>, stop: CancellationToken) {
         let started = Instant::now();
         let sampling = tokio::task::spawn_blocking({
             let (admin, stop) = (Arc::clone(&admin), stop.clone());
-            move || sample_leaders(&admin, scans, &stop)
+            move || {
+                let BrokerService { metrics, cluster, clients, .. } = &*admin.broker;
+                metrics.refresh_names(&cluster.groups, clients);
+                metrics.quotas.refresh(&cluster.quotas);
+                sample_leaders(&admin, scans, &stop)
+            }
         });
         scans = sampling.await.unwrap_or_default();
         pause = (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
@@ -48,9 +54,9 @@ fn sample_leaders(
     for group in admin.broker.cluster.groups.iter().filter(|group| is_serving_leader(group)) {
         let Ok(open) = group.open() else { continue };
         let until_stopped = subscriptions.iter().take_while(|_| !stop.is_cancelled());
-        let sampled =
-            until_stopped.filter_map(|subscription| lag::sample(&group.name, open, &diagnosis, subscription));
-        backlogs.extend(sampled.map(|(labels, summary)| (labels, summary, group.raft.now())));
+        let sample =
+            |subscription| lag::sample((&group.name, group.raft.now()), open, &diagnosis, subscription);
+        backlogs.push(Vec::from_iter(until_stopped.filter_map(sample)));
         let mut scan = previous.remove(&group.name).unwrap_or_default();
         let sample = scan.sample(group);
         let term = group.leadership().borrow().term;
@@ -59,13 +65,13 @@ fn sample_leaders(
         scans.insert(group.name.clone(), scan);
     }
     let metrics = &admin.broker.metrics;
-    if !stop.is_cancelled() {
-        metrics.lag.publish(&backlogs);
-        metrics.pending.publish(&pending);
-    }
     // PromQL's `increase` misses the first increment of a counter that was not exported as 0.
-    for (labels, ..) in backlogs {
-        metrics.events.dead_letters(labels);
+    for (labels, _) in backlogs.iter().flatten() {
+        metrics.dead_letters(labels.clone());
+    }
+    if !stop.is_cancelled() {
+        metrics.lag.publish(backlogs, metrics.own_groups.max);
+        metrics.pending.publish(&pending, |labels| metrics.own_topic(labels));
     }
     scans
 }

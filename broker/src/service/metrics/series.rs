@@ -50,13 +50,13 @@ impl<L: Hash + Eq, M> Series<L, M> {
 }
 
 impl<L: Hash + Eq> Series<L> {
-    /// Like [`Self::replace`], with the value of each gauge.
+    /// Like [`Self::replace`], with the value of each gauge. Values with the same labels are summed.
     pub(super) fn set_all(&self, values: impl IntoIterator<Item = (L, u64)>) {
-        self.replace(values.into_iter().map(|(labels, value)| {
-            let gauge = Gauge::default();
-            gauge.set(signed(value));
-            (labels, gauge)
-        }));
+        let mut gauges = FxHashMap::<_, Gauge>::default();
+        for (labels, value) in values {
+            gauges.entry(labels).or_default().inc_by(signed(value));
+        }
+        let _old = std::mem::replace(&mut *self.series.write(), gauges);
     }
 }
 

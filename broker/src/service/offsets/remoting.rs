@@ -36,7 +36,9 @@ impl BrokerService {
     ) -> Result<Option<u64>> {
         source.validate()?;
         let (consumer, deadline) = (&broker.open()?.consumer, self.commit_by(cx));
-        consumer.flush_commits(term, deadline).await?;
+        if let Ok(key) = source.key(consumer) {
+            consumer.flush_commit(key, term, deadline).await?;
+        }
         broker.read_barrier(deadline).await?;
         let id = consumer.queue_id(source.name()).ok();
         let stored =

@@ -40,7 +40,12 @@ impl BrokerService {
         if request.batch == 0 {
             return Ok(Popped { remaining: consumer.undelivered(&receive), ..Popped::default() });
         }
-        let popped = self.tasks.token().run_until_cancelled(consumer.receive_remoting(&receive)).await;
+        let quota = self.consumer_quota(broker, group);
+        let popped = self
+            .tasks
+            .token()
+            .run_until_cancelled(consumer.receive_remoting(&receive, quota.as_deref()))
+            .await;
         let mut popped = popped.ok_or(BrokerError::Unknown { reason: "the node stopped" })??;
         if in_order && popped.deliveries.is_empty() {
             // Whatever remains is blocked.
@@ -62,7 +67,13 @@ impl BrokerService {
         let receive = self.begin_receive(cx, leader, request, Coverage::FirstRequest).await?;
         let consumer = &leader.group.open()?.consumer;
         let _admission = consumer.admit(subscription(&request.group, &request.topic), Mode::Pop)?;
-        Ok(self.tasks.token().run_until_cancelled(consumer.watch(receive)).await.unwrap_or(Ok(false))?)
+        let quota = self.consumer_quota(leader.group, &request.group);
+        Ok(self
+            .tasks
+            .token()
+            .run_until_cancelled(consumer.watch(receive, quota.as_deref()))
+            .await
+            .unwrap_or(Ok(false))?)
     }
 
     /// Validates a request and records its subscription.

@@ -20,6 +20,8 @@ use crate::state::Topic;
 const INTERVAL: Duration = Duration::from_secs(15);
 /// The minimum time between two rounds, while topics change.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// That time is also this multiple of a round's duration.
+const PAUSE_FACTOR: u32 = 9;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const ADOPT: Task = Task::essential("record the subscriptions of other broker groups");
 
@@ -29,11 +31,13 @@ pub(crate) async fn run(service: Arc<BrokerService>, broker: Arc<BrokerGroup>, s
     let rounds = async {
         while let Ok(term) = leadership.wait_for(|now| now.me && now.ready).await.map(|now| now.term) {
             let topics_changed = broker.open().map(|open| open.view.topics_changed());
-            service.fetch_subscriptions(&broker, term, Instant::now() + TIMEOUT).await;
-            sleep(INTERVAL_MIN).await;
+            let started = Instant::now();
+            service.fetch_subscriptions(&broker, term, started + TIMEOUT).await;
+            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL);
+            sleep(pause).await;
             let Ok(mut topics_changed) = topics_changed else { continue };
             tokio::select! {
-                () = sleep(INTERVAL - INTERVAL_MIN) => {}
+                () = sleep(INTERVAL - pause) => {}
                 _ = topics_changed.changed() => {}
                 _ = leadership.changed() => {}
             }
@@ -74,7 +78,11 @@ impl BrokerService {
         };
         let (topics, routes) = (open.view.topics(), &self.cluster.routes);
         let has_routes = !routes.has_name_servers() || routes.is_filled();
-        let others: BTreeSet<_> = topics.iter().flat_map(|topic| self.other_copies(broker, topic)).collect();
+        let mut others = BTreeSet::new();
+        for topic in &topics {
+            others.extend(self.other_copies(broker, topic));
+            tokio::task::coop::consume_budget().await;
+        }
         let fetch = |other: String| async move {
             let error = self.fetch_from(broker, &other, term, deadline).await.err()?;
             tracing::debug!(

@@ -203,7 +203,7 @@ impl Deliveries {
 
     fn raise_cursor(&mut self, key: ProgressKey, purged: Range<u64>, batch: &mut WriteBatch) -> u64 {
         let min = purged.end;
-        let cursor = self.queues.entry(key).or_default().cursor;
+        let cursor = self.progress_mut(key).cursor;
         if cursor < min {
             self.update_cursor(key, batch, |progress| progress.cursor = min);
         }

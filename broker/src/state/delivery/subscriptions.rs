@@ -85,13 +85,8 @@ impl Subscriptions {
         Ok(loaded)
     }
 
-    pub(super) fn forget(
-        &mut self,
-        range: &RangeInclusive<SubscriptionKey>,
-        is_deleted: impl Fn(SubscriptionKey) -> bool,
-        batch: &mut WriteBatch,
-    ) {
-        for (key, _) in self.records.extract_if(range.clone(), |key, _| is_deleted(*key)) {
+    pub(super) fn forget(&mut self, key: SubscriptionKey, batch: &mut WriteBatch) {
+        if self.records.remove(&key).is_some() {
             batch.delete(META, &key.encode(SUBSCRIPTION_PREFIX));
         }
     }
@@ -187,6 +182,7 @@ impl Deliveries {
         record.state = Some(merged);
         batch.put(META, &key.encode(SUBSCRIPTION_PREFIX), &record.encode_to_vec());
         self.subscriptions.records.insert(key, record);
+        self.by_topic.insert((key.topic_id, key));
     }
 
     /// Records when a consumer group was deleted, so that its older subscriptions in other broker groups do not revive it.

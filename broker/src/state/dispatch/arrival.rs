@@ -22,7 +22,7 @@ impl Arrivals {
         self.topics.entry(topic_id)
     }
 
-    /// Returns the queue's notifier, which fires when the queue grows.
+    /// Returns the queue's notifier, which fires when the queue grows or its topic changes.
     pub(crate) fn queue_notifier(&self, queue: QueueId) -> Arc<Notify> {
         self.queues.entry(queue)
     }
@@ -44,7 +44,7 @@ impl Arrivals {
     }
 
     /// Wakes the pulls of these queues.
-    pub(super) fn wake_queues(&self, queues: impl IntoIterator<Item = QueueId>) {
+    pub(crate) fn wake_queues(&self, queues: impl IntoIterator<Item = QueueId>) {
         self.queues.visit(queues, Notify::notify_waiters);
     }
 }

@@ -10,7 +10,7 @@ use mq_protocol::message::Relocation;
 use mq_protocol::names::resource_key;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
 use mq_store::seeded::{self, Bug};
-use mq_store::{LogOffset, WriteBatch};
+use mq_store::{LogOffset, QueueId, WriteBatch};
 
 use super::results::{code_only, rejected, undecodable};
 use super::{Effects, Machine};
@@ -32,19 +32,24 @@ impl Machine {
             Ok(done) => done,
             Err((code, detail)) => return rejected(code, detail),
         };
+        if let topics::Changed::Put(topic) | topics::Changed::Deleted(topic) = &changed {
+            effects.topics_changed = true;
+            effects.wake.insert(topic.id);
+            if let Some(old) = self.catalog.read().topic_by_id(topic.id) {
+                effects
+                    .changed_queues
+                    .extend((0..old.queues).map(|queue| QueueId::new(old.id, old.incarnation, queue)));
+            }
+        }
         match changed {
             topics::Changed::Nothing => {}
             topics::Changed::Put(topic) => {
-                effects.topics_changed = true;
-                effects.wake.insert(topic.id);
                 if topic.placement.is_empty() {
                     self.handovers.write().remove_topic(topic.id, batch);
                 }
                 self.catalog.write().put_topic(topic, head.index);
             }
             topics::Changed::Deleted(topic) => {
-                effects.topics_changed = true;
-                effects.wake.insert(topic.id);
                 if !seeded::has(Bug::DeletedTopicVisible) {
                     // Drop the topic's units that are not yet published.
                     effects.units.retain(|(queue, ..)| queue.topic_id != topic.id);

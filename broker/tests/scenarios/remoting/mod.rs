@@ -3,6 +3,7 @@
 mod acl;
 mod admin;
 mod gateway;
+mod isolation;
 mod kept_offsets;
 mod limits;
 mod locks;
@@ -10,6 +11,7 @@ mod members;
 mod offsets;
 pub mod popping;
 mod pulling;
+mod quotas;
 mod registration;
 mod retries;
 mod routes;

@@ -29,6 +29,7 @@ mod printable;
 mod progress;
 mod query;
 mod queues;
+mod quotas;
 mod receive;
 mod reset;
 mod resources;
@@ -86,6 +87,9 @@ enum Command {
     /// Move a running RocketMQ cluster to RaftMQ without stopping its applications
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
+    /// Limit the rates of topics, users and consumer groups
+    #[command(subcommand)]
+    Quota(quotas::QuotaCommand),
     /// Manage key-value settings stored on the name servers
     #[command(subcommand)]
     Kv(kv::KvCommand),
@@ -211,6 +215,7 @@ async fn dispatch(cli: Cli) -> CliResult {
         Command::Group(command) => groups::run(&options, command).await,
         Command::BrokerGroup(command) => broker_group::run(&options, command).await,
         Command::Migrate(command) => Box::pin(migrate::run(&options, &command)).await,
+        Command::Quota(command) => quotas::run(&options, command).await,
         Command::Kv(command) => kv::run(&options, command).await,
         Command::Send(arguments) => send::run(&options, arguments).await,
         Command::Receive(arguments) => receive::run(&options, arguments).await,

@@ -4,10 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use mq_protocol::cluster::list_clients_request::Of;
-use mq_protocol::cluster::{ConnectedClient, ListAllClientsRequest, ListClientsRequest, ListedClient};
+use mq_protocol::cluster::{
+    ConnectedClient, ListAllClientsRequest, ListAllClientsResponse, ListClientsRequest, ListedClient,
+};
+use mq_protocol::names::resource_key;
 
+use crate::frontend::console::history::LARGE;
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::listing::{Key, listing};
+use crate::frontend::console::params::url;
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{card, duration, empty, filter_form, or_none, table, warnings};
 use crate::model::{ClientType, Result};
@@ -53,10 +58,19 @@ fn split<T>(own: T, others: Vec<(String, Option<T>)>) -> (Vec<T>, Vec<String>) {
 
 pub(super) async fn list(session: &Session) -> Result<Page> {
     let (admin, params, cx) = (&session.admin, &session.params, session.context());
-    let request = ListAllClientsRequest { filter: params.text("filter").to_owned() };
+    let request = ListAllClientsRequest { filter: params.text("filter").to_owned(), all: true };
     let ask =
         async { Ok(split(admin.list_all_clients(&request), admin.ask_other_brokers(&cx, &request).await)) };
-    let (responses, mut gaps) = session.authorized(&request, ask).await?;
+    let is_large = |(responses, _): &(Vec<ListAllClientsResponse>, _)| {
+        responses.iter().any(|one| one.clients.len() >= LARGE)
+    };
+    let listed = async {
+        match request.filter.is_empty() {
+            true => Ok(session.history.clients.get(ask, is_large).await?.value.clone()),
+            false => ask.await,
+        }
+    };
+    let (responses, mut gaps) = session.authorized(&request, listed).await?;
     if responses.iter().any(|response| response.more) {
         gaps.push("There are more clients than a broker lists; use the filter.".to_owned());
     }
@@ -77,6 +91,8 @@ pub(super) async fn section(session: &Session, title: &str, namespace: &str, of:
     let (admin, cx) = (&session.admin, session.context());
     let with_group = matches!(of, Of::Topic(_));
     let headings = Vec::from_iter(HEADINGS.into_iter().filter(|name| with_group || *name != "Group"));
+    let (Of::Topic(name) | Of::SubscriptionGroup(name)) = &of;
+    let all = url("/clients", &[("filter", &resource_key(namespace, name))]);
     let (namespace, limit) = (namespace.to_owned(), SECTION_ROWS_MAX as u32);
     let request = ListClientsRequest { namespace, of: Some(of), limit, ..ListClientsRequest::default() };
     if !session.permits(&request) {
@@ -95,7 +111,9 @@ pub(super) async fn section(session: &Session, title: &str, namespace: &str, of:
         } @else {
             (table(&headings, html! { @for row in rows.iter().take(SECTION_ROWS_MAX) { (client_row(row, with_group)) } }))
         }
-        @if is_cut || rows.len() > SECTION_ROWS_MAX { p.pager { "The first " (SECTION_ROWS_MAX) " by client id" } }
+        @if is_cut || rows.len() > SECTION_ROWS_MAX {
+            p.pager { "The first " (SECTION_ROWS_MAX) " by client id. " a href=(all) { "Show all" } }
+        }
     };
     card(title, content)
 }

@@ -13,7 +13,7 @@ use crate::frontend::console::chart::{self, SERIES_MAX, Series};
 use crate::frontend::console::history::{Sample, rate};
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::listing::{Key, listing};
-use crate::frontend::console::params::{bad_request, group_url};
+use crate::frontend::console::params::{bad_request, group_url, topic_url};
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
     card, count, duration, empty, filter_form, group_link, label, open_by_name, or_none, passes_filter,
@@ -41,14 +41,19 @@ pub(super) fn lag_chart(session: &Session) -> Markup {
 
 pub(super) async fn list(session: &Session) -> Result<Page> {
     let (params, create) = (&session.params, consumer_forms::create_button(session).await);
-    let Progress { groups, gaps, .. } = match session.progress(&GetConsumerProgressRequest::default()).await {
+    let request = GetConsumerProgressRequest::default();
+    let reading = match session.authorized(&request, session.history.progress(&session.admin)).await {
         Err(error) if error.code == ErrorCode::Forbidden => {
             let form = open_by_name(params, "/consumer", ("group", "Consumer group"));
             return Ok(Page::fixed(TITLE, form).with_actions(create).with_error(&error));
         }
         result => result?,
     };
-    let matching = groups.iter().filter(|(name, _)| passes_filter(params, &resource_key(&name.0, &name.1)));
+    let (Progress { groups, gaps, .. }, topic) = (&reading.value, params.resource("topic"));
+    let matching = groups.iter().filter(|(name, queues)| {
+        (topic.name.is_empty() || queues.iter().any(|queue| queue.topic == topic))
+            && passes_filter(params, &resource_key(&name.0, &name.1))
+    });
     let mut groups: Vec<_> = matching.map(|(name, queues)| Row::new(session, name, queues)).collect();
     // By the order of magnitude, so that rows do not swap places every second.
     groups.sort_by_key(|row| Reverse(row.totals.lag.checked_ilog10().filter(|digits| *digits >= 2)));
@@ -74,7 +79,9 @@ pub(super) async fn list(session: &Session) -> Result<Page> {
             html! { (lag_chart(session)) (card("", listing(params, &headings, groups, Row::keys, row)?)) }
         }
     };
-    Ok(Page::live(TITLE, html! { (warnings(&gaps)) (content) })
+    let title =
+        if topic.name.is_empty() { TITLE.to_owned() } else { format!("{TITLE} of {}", label(&topic)) };
+    Ok(Page::live(title, html! { (warnings(gaps)) (content) })
         .with_actions(html! { (filter_form(params, "groups")) (create) }))
 }
 
@@ -115,7 +122,7 @@ fn totals_cells(totals: &Totals) -> Markup {
 }
 
 /// Lists the consumer groups of one topic.
-pub(super) fn of_topic(progress: &Progress) -> Markup {
+pub(super) fn of_topic(topic: &Resource, progress: &Progress) -> Markup {
     const ROWS_MAX: usize = 50;
     if progress.groups.is_empty() {
         return empty("No consumer groups", "None has received from this topic yet.");
@@ -127,7 +134,9 @@ pub(super) fn of_topic(progress: &Progress) -> Markup {
     };
     html! {
         (table(&["Consumer group", "#Lag", "#In flight", "#Oldest"], rows))
-        @if progress.groups.len() > ROWS_MAX { p.pager { "The first " (ROWS_MAX) " of " (progress.groups.len()) } }
+        @if progress.groups.len() > ROWS_MAX {
+            p.pager { a href=(topic_url("/consumers", topic, &[])) { "All " (count(progress.groups.len() as u64)) } }
+        }
     }
 }
 

@@ -7,6 +7,7 @@ mod consumers;
 mod dead_letters;
 mod message;
 mod migration;
+mod quotas;
 mod reset;
 mod rules;
 mod search;
@@ -90,6 +91,9 @@ fn view<'a>(session: &'a Session, path: &str) -> BoxFuture<'a, Result<Page>> {
         "/dead-letters" => dead_letters::overview(session).boxed(),
         "/dead-letters/group" => dead_letters::list(session).boxed(),
         "/migration" => migration::show(session).boxed(),
+        "/quotas" => quotas::list(session).boxed(),
+        "/quota" => async { quotas::edit(session) }.boxed(),
+        "/quota/delete" => async { quotas::confirm_deletion(session) }.boxed(),
         "/users" => users::list(session).boxed(),
         "/users/new" => async { users::new(session) }.boxed(),
         "/user" => users::show(session).boxed(),
@@ -114,6 +118,8 @@ fn change<'a>(session: &'a Session, path: &str) -> BoxFuture<'a, Result<Outcome>
         "/consumer/delete" => consumer_forms::delete(session).boxed(),
         "/consumer/reset" => reset::apply(session).boxed(),
         "/dead-letters/redrive" => dead_letters::redrive(session).map(Ok).boxed(),
+        "/quota" => quotas::put(session).boxed(),
+        "/quota/delete" => quotas::delete(session).boxed(),
         "/users/new" => users::create(session).boxed(),
         "/user/edit" => users::update(session).boxed(),
         "/user/delete" => users::delete(session).boxed(),

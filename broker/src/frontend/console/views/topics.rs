@@ -37,15 +37,17 @@ pub(super) fn access(permission: u32) -> &'static str {
 pub(super) async fn list(session: &Session) -> Result<Page> {
     let params = &session.params;
     let create = topic_forms::create_button(session).await;
-    let gathered =
-        match session.gather("", &ListTopicsRequest { with_queues: true, ..Default::default() }).await {
-            Err(error) if error.code == ErrorCode::Forbidden => {
-                let form = open_by_name(params, "/topic", ("topic", "Topic"));
-                return Ok(Page::fixed("Topics", form).with_actions(create).with_error(&error));
-            }
-            result => result?,
-        };
-    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    let reading = match session
+        .authorized(&ListTopicsRequest::default(), session.history.topic_list(&session.admin))
+        .await
+    {
+        Err(error) if error.code == ErrorCode::Forbidden => {
+            let form = open_by_name(params, "/topic", ("topic", "Topic"));
+            return Ok(Page::fixed("Topics", form).with_actions(create).with_error(&error));
+        }
+        result => result?,
+    };
+    let (gathered, mut topics) = (&reading.value, BTreeMap::<_, Vec<_>>::new());
     for (group, response) in &gathered.found {
         let shown = |copy: &&TopicInfo| passes_filter(params, &resource_key(&copy.namespace, &copy.name));
         for copy in response.topics.iter().filter(shown) {
@@ -160,7 +162,7 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         (card("Messages per second", chart::lines("Arriving messages per second", &arriving)))
         @if let Some(progress) = &progress {
             (card("Consumer groups", match progress {
-                Ok(progress) => consumers::of_topic(progress),
+                Ok(progress) => consumers::of_topic(&topic, progress),
                 Err(error) => empty("Unavailable", &error.message),
             }))
         }

@@ -47,6 +47,8 @@ pub(super) fn check_size(response: Frame) -> Result<Frame> {
     if bytes > BODY_BYTES_MAX {
         let text =
             format!("the response has {bytes} bytes, the limit is {BODY_BYTES_MAX}; use RaftMQ's mqadmin");
+        mq_node::health::Limit::AdminResponse
+            .reached(format_args!("withheld {bytes} bytes from a RocketMQ tool"));
         return Err(Rejection::new(response::SYSTEM_ERROR, text).into());
     }
     Ok(response)

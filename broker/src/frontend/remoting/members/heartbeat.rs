@@ -16,14 +16,12 @@ use crate::frontend::remoting::{Call, Failure, Leader, Result};
 use crate::model::{ClientType, Outcome, Resource};
 use crate::service::clients::{Client, TopicUse};
 use crate::service::data::MemberId;
-use crate::service::sessions::Session;
+use crate::service::sessions::{GROUPS_MAX, Session};
 
 /// The producer that every Java client has for its own use.
 pub(crate) const INNER_PRODUCER: &str = "CLIENT_INNER_PRODUCER";
 /// The reserved group in which admin tools read messages. It has no members and no state.
 pub(super) const TOOLS_CONSUMER: &str = "TOOLS_CONSUMER";
-/// Maximum number of producer groups, and of consumer groups, in one heartbeat.
-const GROUPS_MAX: usize = 1_024;
 const PRODUCER_GROUP_BYTES_MAX: usize = 255;
 const CONCURRENT_GROUPS: usize = 16;
 /// A new push consumer sends a heartbeat to every broker and then rebalances. If it rebalances sooner, Java drops the
@@ -72,17 +70,18 @@ pub(crate) async fn receive(call: &Call, session: &Session) -> Result<Frame> {
 
     let known = session.info().consumer_groups;
     let is_push = |consumer: &Consumer| consumer.decode().is_ok_and(|one| one.style() == Style::Push);
-    if valid().any(|consumer| !known.iter().any(|group| group == consumer.group()) && is_push(consumer)) {
+    let is_new =
+        |consumer: &Consumer| known.binary_search_by(|group| group.as_str().cmp(consumer.group())).is_err();
+    if valid().any(|consumer| is_new(consumer) && is_push(consumer)) {
         *session.starting_until.lock() = Some(Instant::now() + STARTING);
     }
     // The session comes first, so that the client is notified of its own joining.
-    let (previous_id, dropped) = session.update(|info| {
-        let groups = valid().map(|consumer| consumer.group().to_owned()).collect();
-        let mut dropped = std::mem::replace(&mut info.consumer_groups, groups);
-        dropped.retain(|group| !info.consumer_groups.contains(group));
+    let previous_id = session.update(|info| {
         info.producer_groups = producers;
-        (std::mem::replace(&mut info.client_id, client_id), dropped)
+        std::mem::replace(&mut info.client_id, client_id)
     });
+    let named = valid().map(|consumer| consumer.group().to_owned()).collect();
+    let dropped = call.service().sessions.regroup(session, |groups| *groups = named);
     // Go does not unregister a consumer that stops. Its group is only missing from later heartbeats.
     let register = async { if consumers.is_empty() { Ok(response()) } else { call.on_leader().await } };
     tokio::join!(register, disconnect::report(call, &previous_id, &dropped)).0

@@ -1,6 +1,6 @@
 //! Reports the offsets and the lag of consumer groups, in pages.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -42,8 +42,8 @@ impl AdminService {
     ) -> Result<GetConsumerProgressResponse> {
         let report = |group: Arc<BrokerGroup>, _, deadline| async move {
             let (rows, next_page_token) = self.page(group.open()?, request).await?;
-            let raft = group.raft.clone();
-            let measure = move || rows.iter().map(|row| measure(&group, row, deadline)).collect();
+            let (raft, totals) = (group.raft.clone(), request.totals);
+            let measure = move || rows.iter().map(|row| measure(&group, row, totals, deadline)).collect();
             let consumer_groups = blocking(measure).await?;
             let now = raft.now();
             Ok(GetConsumerProgressResponse { result: Some(ok(false)), consumer_groups, next_page_token, now })
@@ -60,43 +60,38 @@ impl AdminService {
         let GetConsumerProgressRequest { namespace, consumer_group, topic, page_token, .. } = request;
         let (view, first) = (&open.view, parse_token(page_token)?);
         let named = if topic.is_empty() { None } else { Some(find_topic(view, namespace, topic)?) };
-        let mut consumers = match consumer_group.as_str() {
-            "" => view.groups(),
-            name => vec![self.consumer_group_in(view, namespace, name).await?],
+        let consumers = match (consumer_group.as_str(), &named) {
+            ("", None) => view.groups_from(first.0, PAGE_QUEUES as usize + 1),
+            ("", Some(topic)) => view.groups_of(topic),
+            (name, _) => vec![self.consumer_group_in(view, namespace, name).await?],
         };
-        consumers.retain(|consumer| {
-            consumer.id >= first.0 && (namespace.is_empty() || consumer.namespace == *namespace)
-        });
-        consumers.sort_unstable_by_key(|consumer| consumer.id);
-        let (mut consumed, diagnosis) = (self.consumed_topics(view), Diagnosis::new(&self.broker));
-        let (mut rows, mut queues) = (Vec::new(), 0);
-        for consumer in consumers {
-            let mut ids = consumed.remove(&consumer.id).unwrap_or_default();
-            if let Some(topic) = &named {
-                if consumer_group.is_empty() && !ids.contains(&topic.id) {
-                    continue;
-                }
-                ids = BTreeSet::from([topic.id]);
-            }
+        let (mut rows, mut queues, diagnosis) = (Vec::new(), 0, Diagnosis::new(&self.broker));
+        for consumer in consumers.into_iter().filter(|consumer| consumer.id >= first.0) {
             if queues >= PAGE_QUEUES {
                 return Ok((rows, format!("{}:0", consumer.id)));
             }
             queues += 1;
+            let mut topics = Self::consumed_topics(view, &consumer);
+            let is_reader = |topic: &Arc<Topic>| !consumer_group.is_empty() || topics.contains_key(&topic.id);
+            if !named.iter().all(is_reader) || !namespace.is_empty() && consumer.namespace != *namespace {
+                continue;
+            }
+            if let Some(topic) = &named {
+                topics = BTreeMap::from([(topic.id, Arc::clone(topic))]);
+            }
             let clients = request.with_clients.then(|| self.consumers(view, &consumer));
-            let mut problems = diagnosis.problems(open, &consumer);
+            let mut problems = if request.totals { Vec::new() } else { diagnosis.problems(open, &consumer) };
             problems
                 .retain(|problem| topic.is_empty() || problem.topic.is_empty() || problem.topic == *topic);
             let (id, mut row) = (consumer.id, Row { consumer, topics: Vec::new(), problems, clients });
-            for topic in
-                ids.into_iter().filter(|topic| (id, *topic) >= first).filter_map(|id| view.topic_by_id(id))
-            {
+            for topic in topics.into_values().filter(|topic| (id, topic.id) >= first) {
                 if queues > PAGE_QUEUES {
                     rows.push(row);
                     return Ok((rows, format!("{id}:{}", topic.id)));
                 }
-                queues += topic.queues;
+                queues += if request.totals { 1 } else { topic.queues };
                 let is_dropped = diagnosis.has_dropped(view, &row.consumer, &topic);
-                row.problems.extend(is_dropped.then(|| Diagnosis::dropped(&topic)));
+                row.problems.extend((is_dropped && !request.totals).then(|| Diagnosis::dropped(&topic)));
                 row.topics.push((topic, is_dropped));
             }
             rows.push(row);
@@ -115,14 +110,24 @@ fn parse_token(token: &str) -> Result<(u32, u32), InvalidRequest> {
 }
 
 /// Blocks on disk.
-fn measure(group: &BrokerGroup, row: &Row, deadline: Instant) -> Result<ConsumerGroupLag, BrokerError> {
+fn measure(
+    group: &BrokerGroup,
+    row: &Row,
+    totals: bool,
+    deadline: Instant,
+) -> Result<ConsumerGroupLag, BrokerError> {
     let (open, consumer) = (group.open()?, &row.consumer);
     let mut topics = Vec::new();
     for (topic, is_dropped) in &row.topics {
         let mut queues = Vec::new();
-        for queue in (0..topic.queues).map(|queue| QueueId::new(topic.id, topic.incarnation, queue)) {
+        for queue in (0..if totals { 1 } else { topic.queues })
+            .map(|queue| QueueId::new(topic.id, topic.incarnation, queue))
+        {
             check_deadline("reading consumer progress", deadline)?;
-            let mut lag = open.consumer.queue_lag(consumer, queue)?;
+            let mut lag = match totals {
+                true => open.consumer.total_lag(consumer, topic)?,
+                false => open.consumer.queue_lag(consumer, queue)?,
+            };
             if *is_dropped {
                 lag = QueueLag { lag: 0, in_flight: 0, oldest_store_time: None, ..lag };
             }
