@@ -21,10 +21,22 @@ ALL_RAFTMQ = (*BOTH_MODES, "previous")
 SENDING_PEERS = ("bare", *FSYNCING)
 GROWTH_LIMIT = 1.5
 SECURE_LIMIT = 0.8
+# RocketMQ keeps a file open and mapped for each queue that has a message, and a process may have only so many.
+ROCKETMQ_TOPICS_MAX = 1000
 
 Options = dict[str, int | str]
-# The Java application on one of RocketMQ's two clients, or each system's own load generator.
-Client = Literal["remoting", "grpc", "own"]
+# The Java application on one of RocketMQ's two clients, each system's own load generator, or a fleet.
+Client = Literal["remoting", "grpc", "own", "fleet"]
+
+
+@dataclass(frozen=True)
+class Fleet:
+    """The push consumers of a shared cluster."""
+
+    topics: int
+    groups: int
+    connections: int
+    protocol: str = "remoting"
 
 
 @dataclass(frozen=True)
@@ -47,6 +59,7 @@ class Case:
     warm_up_factor: float = 1
     # The case that must run directly before this one.
     follows: str | None = None
+    fleet: Fleet | None = None
 
 
 @dataclass(frozen=True)
@@ -83,6 +96,29 @@ def peak_then_paced(name: str, title: str, systems: tuple[str, ...], broker_grou
     return [peak, first, replace(paced, name=f"{name}-1000", title=f"{title}, 1,000/s", warm_up_factor=5, follows=first.name)]
 
 
+def shared(name: str, title: str, fleet: Fleet, systems: tuple[str, ...] = ("raftmq",), broker_groups: int = 1, rate: int = 1000) -> list[Case]:
+    """Return the cases of one fleet. The workloads are those of shared.py."""
+    def case(workload: str, what: str, metric: str, options: Options, on: tuple[str, ...] = systems, follows: str | None = None) -> Case:
+        return Case(f"shared-{name}-{workload}", f"{title}: {what}", on, workload, options, metric, broker_groups=broker_groups, client="fleet",
+                    duration_s=30, follows=follows, fleet=fleet)
+
+    idle = case("idle", "idle consumers", "broker_cpu_percent", {})
+    spread = case("spread", f"{rate:,}/s over all topics", "net_broker_cpu_us", {"rate": rate}, follows=idle.name)
+    return [case("before", "one application before them", "p99_ms", {"rate": 200}), idle,
+            replace(spread, systems=systems if fleet.topics <= ROCKETMQ_TOPICS_MAX else ("raftmq",)),
+            case("beside", "one more application", "p99_ms", {"rate": 200})]
+
+
+COMPANY = shared("10000", "10,000 topics and groups", Fleet(10_000, 10_000, 2000), ("raftmq", "rocketmq-shipped"))
+SHARED = [
+    *shared("1000", "1,000 topics and groups", Fleet(1000, 1000, 200), ("raftmq", "rocketmq-shipped")),
+    *COMPANY,
+    replace(COMPANY[0], name="shared-10000-failover", title="10,000 topics and groups: the leader is killed", systems=("raftmq",),
+            workload="failover", options={"rate": 1000}, metric="max_ms"),
+    *shared("grpc", "10,000 topics and gRPC groups", Fleet(10_000, 10_000, 2000, "grpc")),
+    *shared("3-groups", "3,000 topics and groups, 3 broker groups", Fleet(3000, 3000, 600), broker_groups=3),
+    *shared("fan-out", "200 groups on one topic", Fleet(1, 200, 200), ("raftmq", "rocketmq-shipped"), rate=20),
+]
 TOPICS = [growth(f"topics-{n}", f"{n:,} topic{'s' * (n > 1)}", "send", {"in-flight": 128, "topics": n}) for n in (1, 100, 1000)]
 # The usual size of each dimension, and the large one.
 GROWTH = [
@@ -111,6 +147,7 @@ CASES = [
     Case("send-16k", "16 KiB, 128 in flight", (*ALL_RAFTMQ, *SENDING_PEERS), "send", {"in-flight": 128, "size": 16_384}),
     Case("idle", "idle", (*BOTH_RELEASES, "nats"), "idle", metric="broker_cpu_percent"),
     *{case.name: case for pair in GROWTH for case in pair}.values(),
+    *SHARED,
 ]
 BY_NAME = {case.name: case for case in CASES}
 
@@ -144,9 +181,16 @@ TARGETS = [
     Target("1,024 in flight", "send-1024", "broker_rss_mb", "max", 130),
     versus("idle", "max", 0.5),
     *(against(large.name, "max", GROWTH_LIMIT, usual.name) for usual, large in GROWTH),
+    against("shared-10000-beside", "max", 2, "shared-10000-before"),
+    against("shared-10000-spread", "max", 1.5, "shared-1000-spread"),
+    versus("shared-10000-idle", "max", 1, "rocketmq-shipped"),
+    replace(versus("shared-10000-idle", "max", 0.5, "rocketmq-shipped"), metric="broker_rss_mb"),
+    replace(versus("shared-10000-failover", "max", 1000), metric="send_max_ms"),
+    versus("shared-10000-failover", "max", 15_000),
     *(Target(f"secure: {case.title}", case.name, "rate", "min", SECURE_LIMIT, ((case.name, "raftmq"),), "raftmq-secure")
       for case in CASES if "raftmq-secure" in case.systems),
 ]
-NO_SLOWER_THAN_PREVIOUS = [versus(case.name, "min" if case.metric == "rate" else "max", 1, "previous") for case in CASES] + [
+NO_SLOWER_THAN_PREVIOUS = [versus(case.name, "min" if case.metric == "rate" else "max", 1, "previous") for case in CASES
+                           if "previous" in case.systems] + [
     Target(f"{case.title}: rate", case.name, "rate", "min", 1, ((case.name, "previous"),))
     for case in CASES if case.name.startswith("growth-") and "in-flight" in case.options]

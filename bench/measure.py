@@ -2,6 +2,7 @@
 
 import json
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 
 from cases import Case
@@ -51,7 +52,7 @@ def idle(cluster: Cluster, duration_s: float) -> Sample:
     return usage.finish() | {"messages": 0, "seconds": 3 * duration_s, "errors": 0}
 
 
-def measure(cluster: Cluster, case: Case, warm_up_s: float, duration_s: float) -> Sample:
+def measure(cluster: Cluster, case: Case, warm_up_s: float, duration_s: float, at_begin: Callable[[], object] = lambda: None) -> Sample:
     if case.workload == "idle":
         return idle(cluster, duration_s)
     options = cluster.options | case.options
@@ -68,6 +69,7 @@ def measure(cluster: Cluster, case: Case, warm_up_s: float, duration_s: float) -
 
         expect("begin")
         usage = Usage(cluster, [driver.pid])
+        at_begin()
         expect("end")
         used = usage.finish()
         result: Sample = json.loads(driver.read_line(SILENCE_MAX_S))

@@ -16,8 +16,8 @@ from harness import absolute, bounded, matching
 from rounds import Rounds
 from schedule import Turn, in_rounds, suites
 
-# A growth case needs a new cluster for each sample.
-NAMES = [case.name for case in CASES if not case.growth]
+# The other cases need a new cluster for each sample.
+NAMES = [case.name for case in CASES if not case.growth and not case.fleet]
 
 
 def parse_arguments() -> argparse.Namespace:

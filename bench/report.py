@@ -16,8 +16,11 @@ METRICS = {
     "rate": "messages/s",
     "p50_ms": "p50 ms",
     "p99_ms": "p99 ms",
+    "max_ms": "highest latency ms",
+    "send_max_ms": "longest send ms",
     "server_cpu_us": "server CPU µs/message",
     "broker_cpu_us": "broker CPU µs/message",
+    "net_broker_cpu_us": "broker CPU µs/message above idle",
     "client_cpu_us": "client CPU µs/message",
     "broker_cpu_percent": "broker CPU % of a core",
     "broker_rss_mb": "peak broker RSS MB",
@@ -58,7 +61,7 @@ def spread(values: Iterable[float]) -> Spread | None:
 
 def figure(sample: Sample, metric: str) -> float | None:
     if metric == "rate":
-        return sample["messages"] / sample["seconds"] if sample["case"] != "idle" else None
+        return sample["messages"] / sample["seconds"] if not sample["case"].endswith("idle") else None
     if metric.endswith("_cpu_us"):
         seconds = sample.get(metric.removesuffix("us") + "s")
         return seconds * 1e6 / sample["messages"] if seconds is not None and sample["messages"] else None

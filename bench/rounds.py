@@ -11,10 +11,11 @@ from pathlib import Path
 
 import application
 import report
+import shared
 import systems
 import warmup
 from application import Application
-from cases import Client
+from cases import Case, Client
 from harness import workspace
 from measure import measure
 from processes import BenchError
@@ -39,6 +40,9 @@ class Rounds:
         self.refreshed: dict[tuple[str, str, int], float] = {}
 
     def run(self, suite: list[Turn], after_turn: Callable[[], None]) -> None:
+        if suite[0].client == "fleet":
+            self.run_fleets(suite, after_turn)
+            return
         frozen: dict[str, Cluster] = {}
         with ExitStack() as whole_suite:
             java = self.start_application(whole_suite, suite[0].client)
@@ -62,6 +66,14 @@ class Rounds:
                         frozen[turn.system] = cluster
                         whole_suite.push(this_turn.pop_all())
                 after_turn()
+
+    def run_fleets(self, suite: list[Turn], after_turn: Callable[[], None]) -> None:
+        """Give every turn a new cluster, because a fleet leaves its topics and groups behind."""
+        for number, turn in in_rounds(suite, self.arguments.rounds):
+            with ExitStack() as stack:
+                applications = shared.Applications(stack, self.start(stack, turn), self.arguments.jvm_warm_up)
+                self.measure(applications.cluster, turn, number, applications.measure)
+            after_turn()
 
     def start_application(self, stack: ExitStack, client: Client) -> Application | None:
         if client not in application.DRIVERS:
@@ -93,7 +105,8 @@ class Rounds:
             if not cluster.jvms or rate >= warmup.REFRESHED_SHARE * first:
                 break
 
-    def measure(self, cluster: Cluster, turn: Turn, round_number: int) -> None:
+    def measure(self, cluster: Cluster, turn: Turn, round_number: int,
+                measure_case: Callable[[Cluster, Case, float, float], Sample] = measure) -> None:
         for case in turn.cases:
             if not case.follows:
                 # The previous case's dirty pages and deleted files must not cost this one.
@@ -101,6 +114,6 @@ class Rounds:
                 disk = shutil.disk_usage(self.arguments.data)
                 if disk.used >= DISK_FULL * (disk.used + disk.free):
                     raise BenchError(f"the disk of {self.arguments.data} is {DISK_FULL:.0%} full; select fewer systems or rounds, or another --data")
-            sample = measure(cluster, case, self.arguments.warm_up * case.warm_up_factor, self.arguments.duration or case.duration_s)
+            sample = measure_case(cluster, case, self.arguments.warm_up * case.warm_up_factor, self.arguments.duration or case.duration_s)
             self.samples.append({"case": case.name, "system": turn.system, "round": round_number} | sample)
             print(report.progress(self.samples[-1]), file=sys.stderr)

@@ -26,7 +26,7 @@ def suites(case_names: Collection[str], systems: Collection[str]) -> list[list[T
     for case in (case for case in CASES if case.name in names):
         for system in (system for system in case.systems if system in systems):
             turns = found.setdefault((case.client, case.growth), {})
-            key = (system, case.name if case.growth else case.broker_groups)
+            key = (system, case.name if case.growth else case.broker_groups, case.fleet)
             turns.setdefault(key, Turn(system, case.client, case.broker_groups, [])).cases.append(case)
     return [list(turns.values()) for turns in found.values()]
 

@@ -39,6 +39,10 @@ class Cluster:
     grpc_address: str = ""
     # Returns the index that a node of the first broker group has applied.
     applied: Callable[[str], int] | None = None
+    # Returns the leader and the term of each of RaftMQ's broker groups.
+    leaders: Callable[[], list[tuple[str, int]]] = list
+    # Runs deploy/cluster.sh on a cluster of RaftMQ.
+    script: Callable[..., str] | None = None
     # The servers' JVMs. They are warmed up once, and frozen with SIGSTOP between their turns.
     jvms: list[int] = field(default_factory=list)
     warm_up_floor_s: float = 0
@@ -147,7 +151,8 @@ def raftmq(site: Site, *, secure: bool = False) -> Cluster:
     pids = {node["node"]: node["pid"] for node in json.loads(script("status", "--json", check=False))["nodes"]}
     return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES],
                    create_topic=lambda topic: run(*mqadmin, "updateTopic", "-t", topic, "-r", QUEUES, "-w", QUEUES, env=admin),
-                   grpc_address=follower_access_point(endpoints["CLIENTS"], leaders[0]), applied=applied)
+                   grpc_address=follower_access_point(endpoints["CLIENTS"], leaders[0]), applied=applied,
+                   leaders=lambda: [(group["leader"], group["term"]) for group in broker_groups()], script=script)
 
 
 def bare(site: Site) -> Cluster:

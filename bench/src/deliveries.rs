@@ -115,14 +115,23 @@ pub async fn end_to_end(
     rate: u32,
     consume: impl FnOnce(Arc<Deliveries>) -> Result<()>,
 ) -> Result<Report> {
-    let (meter, total) = (Arc::new(Meter::new()?), window.total(rate));
-    let deliveries = Arc::new(Deliveries {
-        schedule: Some((window, rate)),
-        ..Deliveries::new(bodies, &meter, total, total)
-    });
-    consume(deliveries.clone())?;
+    fan_out(sender, bodies, (window, rate), 1, |mut all| all.pop().map_or(Ok(()), consume)).await
+}
+
+/// Like [`end_to_end`], but each message is delivered to `groups` consumer groups.
+pub async fn fan_out(
+    sender: Arc<impl Sender>,
+    bodies: &Bodies,
+    (window, rate): (Window, u32),
+    groups: u32,
+    consume: impl FnOnce(Vec<Arc<Deliveries>>) -> Result<()>,
+) -> Result<Report> {
+    let (meter, total, schedule) = (Arc::new(Meter::new()?), window.total(rate), Some((window, rate)));
+    let new = |_| Arc::new(Deliveries { schedule, ..Deliveries::new(bodies, &meter, total, total) });
+    let all = Vec::from_iter((0..groups).map(new));
+    consume(all.clone())?;
     load::send_on_schedule(sender, bodies, window, rate, meter.clone(), false).await?;
-    deliveries.finish().await;
+    futures::future::join_all(all.iter().map(|deliveries| deliveries.finish())).await;
     mark_end();
     Ok(meter.report(Instant::now().max(window.end) - window.begin))
 }

@@ -5,11 +5,13 @@
     reason = "a load generator uses Tokio and the clock as an application does"
 )]
 
+mod connection;
 mod grpc;
 mod native;
 mod remoting;
 mod resources;
 mod security;
+mod shared;
 
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -36,6 +38,9 @@ enum Command {
     EndToEnd(Options),
     /// Begin and commit transactions, in a closed loop or with --rate in an open loop
     Transact(Options),
+    /// Run push consumers with the Java clients' requests. Prints `ready`, then measures once for each line of input:
+    /// `poll` or `send --rate N`, with --warm-up and --duration
+    Shared(Options),
     /// Run a member of the bare replicated log. It prints its address when it is ready
     BareLog {
         /// The log file, which must not exist
@@ -86,10 +91,10 @@ struct Options {
     /// Connections; not for the native protocol, whose client decides
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=10_000))]
     connections: u32,
-    /// Topics to send to in turn (native send)
+    /// Topics to send to in turn (native send, shared)
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=100_000))]
     topics: u32,
-    /// Consumer groups that drain the topic at the same time
+    /// Consumer groups that drain the topic at the same time, or that are divided among the topics (shared)
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=10_000))]
     groups: u32,
     /// Messages that each consumer group drains
@@ -98,6 +103,9 @@ struct Options {
     /// Messages to store before a drain [default: --messages]
     #[arg(long, value_parser = value_parser!(u64).range(1..=100_000_000))]
     backlog: Option<u64>,
+    /// Store a message in every queue first (shared)
+    #[arg(long)]
+    fill: bool,
     #[command(flatten)]
     security: security::Security,
 }
@@ -140,6 +148,16 @@ impl Options {
             self.security.is_off() || self.protocol != Protocol::Bare,
             "--tls-ca and --access-key do not apply to the bare log"
         );
+        if matches!(command, Command::Shared(_)) {
+            let is_official = matches!(self.protocol, Protocol::Grpc | Protocol::Remoting);
+            ensure!(is_official, "shared needs --protocol remoting or grpc");
+            ensure!(
+                self.rate.is_none() && self.backlog.is_none(),
+                "--rate and --backlog do not apply to shared"
+            );
+            return Ok(());
+        }
+        ensure!(!self.fill, "--fill applies only to shared");
         ensure!(self.topics == 1 || native && send, "--topics applies only to a native send");
         ensure!(
             drain || self.groups == 1 && self.backlog.is_none(),
@@ -152,7 +170,6 @@ impl Options {
 }
 
 async fn run(command: &Command, options: &Options) -> Result<Report> {
-    options.check(command)?;
     match (command, options.protocol) {
         (Command::Send(_), Protocol::Native) => native::send(options).await,
         (Command::Send(_), Protocol::Grpc) => grpc::send(options).await,
@@ -188,12 +205,19 @@ fn main() -> Result<()> {
         Command::Send(options)
         | Command::Drain(options)
         | Command::EndToEnd(options)
-        | Command::Transact(options) => options,
+        | Command::Transact(options)
+        | Command::Shared(options) => options,
     };
+    options.check(&command)?;
     // What #[tokio::main] gives an application; TOKIO_WORKER_THREADS changes the number of threads.
     let runtime = tokio::runtime::Runtime::new()?;
-    let report = runtime.block_on(run(&command, options));
+    let outcome = runtime.block_on(async {
+        if matches!(command, Command::Shared(_)) {
+            return shared::serve(options).await;
+        }
+        println!("{}", serde_json::to_string(&run(&command, options).await?)?);
+        Ok(())
+    });
     runtime.shutdown_background();
-    println!("{}", serde_json::to_string(&report?)?);
-    Ok(())
+    outcome
 }
