@@ -47,6 +47,11 @@ pub(crate) trait Operation: Clone + Send + Sync {
         false
     }
 
+    /// Returns whether idle clients repeat it so often that it has a span only at the debug level.
+    fn is_routine(&self) -> bool {
+        false
+    }
+
     /// Sends the request. The outer error is a transport failure, the inner one the peer's response.
     fn send(&self, peer: Peer) -> impl Future<Output = tonic::Result<Result<Self::Response>>> + Send;
 

@@ -49,6 +49,8 @@ pub(crate) type TopicCheck<'a> = &'a (dyn Fn(&Topic) -> Result<(), crate::model:
 
 /// Commit timeout for proposals from background tasks.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A third of the shortest election timeout of any timer profile.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_millis(50);
 
 /// The parts of a group that exist once it has formed and opened its state.
 #[derive(Clone)]
@@ -86,6 +88,8 @@ pub struct BrokerGroup {
     last_leader: Mutex<Option<String>>,
     /// Round-robin counter for queue selection. Not replicated.
     next_queue: AtomicU32,
+    /// The term and the start of the last barrier of [`Self::confirm_leadership`].
+    confirmed: Mutex<Option<(Term, Instant)>>,
     open: OnceLock<OpenState>,
 }
 
@@ -118,6 +122,7 @@ impl BrokerGroup {
             stopped,
             last_leader: Mutex::new(None),
             next_queue: AtomicU32::new(0),
+            confirmed: Mutex::default(),
             open: OnceLock::new(),
         }
     }
@@ -347,6 +352,28 @@ impl BrokerGroup {
     /// Waits until every write acknowledged before this call is visible locally.
     pub async fn read_barrier(&self, deadline: Instant) -> Result<(), BrokerError> {
         Ok(self.raft.read_barrier(deadline).await.map(drop)?)
+    }
+
+    /// A [`Self::read_barrier`] for the leader of `term`, unless a quorum has confirmed that leadership moments ago. No
+    /// election follows so soon, so only a leadership transfer can have replaced it.
+    pub(crate) async fn confirm_leadership(&self, term: Term, deadline: Instant) -> Result<(), BrokerError> {
+        let (now, confirmed) = (Instant::now(), *self.confirmed.lock());
+        let is_recent =
+            confirmed.is_some_and(|(at_term, at)| at_term == term && now < at + CONFIRMATION_LIFETIME);
+        if is_recent && !self.is_outgoing(term) {
+            return Ok(());
+        }
+        self.read_barrier(deadline).await?;
+        let mut confirmed = self.confirmed.lock();
+        *confirmed = Some((term, now)).max(*confirmed);
+        Ok(())
+    }
+
+    /// Returns whether this member has lost the leadership of `term`, or is transferring it.
+    pub(crate) fn is_outgoing(&self, term: Term) -> bool {
+        // A transfer ends after the new term has begun, so it is checked first.
+        let is_transferring = self.raft.is_transferring_leadership();
+        is_transferring || !self.leads() || self.leadership().borrow().term != term
     }
 }
 

@@ -26,9 +26,7 @@ impl<'a> Leader<'a> {
 
     /// Returns whether this member has lost the leadership of the request's term, or is transferring it.
     pub(crate) fn is_outgoing(self) -> bool {
-        // A transfer ends after the new term has begun, so it is checked first.
-        let is_transferring = self.group.raft.is_transferring_leadership();
-        is_transferring || !self.group.leads() || self.group.leadership().borrow().term != self.term
+        self.group.is_outgoing(self.term)
     }
 }
 
@@ -96,7 +94,7 @@ impl BrokerService {
             });
             result.await
         };
-        traced(cx, R::NAME, async {
+        let attempts = || async {
             match attempt().await {
                 // The wait for a leader counts from the start of an attempt, and a long poll has used it up.
                 Err(error)
@@ -113,7 +111,9 @@ impl BrokerService {
                 }
                 result => result,
             }
-        })
-        .await
+        };
+        let has_span = !request.is_routine() || tracing::enabled!(tracing::Level::DEBUG);
+        let attempts = if has_span { traced(cx, R::NAME, attempts()) } else { Box::pin(attempts()) };
+        attempts.await
     }
 }

@@ -107,12 +107,10 @@ impl ClusterView {
         request: &R,
         local: impl Fn(&'a BrokerGroup, Term) -> F,
     ) -> Result<R::Response> {
-        let local = |term| {
-            let attempt = match target {
-                Target::Local(group) => Ok(local(group, term)),
-                Target::Remote(_) => Err(NO_LEADER),
-            };
-            async { attempt?.await }
+        // An `async` block would hold the attempt twice.
+        let local = |term| match target {
+            Target::Local(group) => local(group, term).left_future(),
+            Target::Remote(_) => std::future::ready(Err(NO_LEADER.into())).right_future(),
         };
         let on_failure = || {
             if matches!(target, Target::Remote(_)) {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use mq_store::LogOffset;
+use rustc_hash::FxHashMap;
 
 use super::keys::GroupRef;
 
@@ -140,6 +141,42 @@ pub(crate) struct Catalog {
     topics_removed: u64,
     groups_removed: u64,
     changes: TopicChanges,
+    topic_names: Names<Topic>,
+    group_names: Names<SubscriptionGroup>,
+}
+
+/// An index by namespace and name, for the many lookups of each request.
+#[derive(Debug)]
+struct Names<T>(FxHashMap<Option<String>, FxHashMap<String, Arc<T>>>);
+
+/// Comparing an empty `String` passes a dangling pointer to `memcmp`, which takes some CPUs hundreds of nanoseconds.
+fn namespace_key(namespace: &str) -> Option<String> {
+    (!namespace.is_empty()).then(|| namespace.to_owned())
+}
+
+impl<T> Default for Names<T> {
+    fn default() -> Self {
+        Self(FxHashMap::default())
+    }
+}
+
+impl<T> Names<T> {
+    fn get(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
+        self.0.get(&namespace_key(namespace))?.get(name).cloned()
+    }
+
+    fn insert(&mut self, namespace: &str, name: &str, value: &Arc<T>) {
+        self.0.entry(namespace_key(namespace)).or_default().insert(name.to_owned(), Arc::clone(value));
+    }
+
+    fn remove(&mut self, namespace: &str, name: &str) {
+        let namespace = namespace_key(namespace);
+        let Some(names) = self.0.get_mut(&namespace) else { return };
+        names.remove(name);
+        if names.is_empty() {
+            self.0.remove(&namespace);
+        }
+    }
 }
 
 /// Maximum length of the topic change history.
@@ -183,7 +220,7 @@ pub(crate) fn full_name(namespace: &str, name: &str) -> String {
 
 impl Catalog {
     pub(crate) fn topic(&self, namespace: &str, name: &str) -> Option<Arc<Topic>> {
-        self.topics.get(&full_name(namespace, name)).cloned()
+        self.topic_names.get(namespace, name)
     }
 
     pub(crate) fn topic_by_id(&self, id: u32) -> Option<Arc<Topic>> {
@@ -240,6 +277,7 @@ impl Catalog {
         let key = full_name(&topic.namespace, &topic.name);
         self.changes.record(index, key.clone());
         self.topics_by_id.insert(topic.id, Arc::clone(&topic));
+        self.topic_names.insert(&topic.namespace, &topic.name, &topic);
         self.topics.insert(key, topic);
     }
 
@@ -252,12 +290,13 @@ impl Catalog {
         let key = full_name(&topic.namespace, &topic.name);
         self.topics_removed += 1;
         self.topics_by_id.remove(&topic.id);
+        self.topic_names.remove(&topic.namespace, &topic.name);
         self.topics.remove(&key);
         self.changes.record(index, key);
     }
 
     pub(crate) fn group(&self, namespace: &str, name: &str) -> Option<Arc<SubscriptionGroup>> {
-        self.groups.get(&full_name(namespace, name)).cloned()
+        self.group_names.get(namespace, name)
     }
 
     pub(crate) fn group_by_id(&self, id: u32) -> Option<Arc<SubscriptionGroup>> {
@@ -289,12 +328,14 @@ impl Catalog {
 
     pub(crate) fn put_group(&mut self, group: Arc<SubscriptionGroup>) {
         self.groups_by_id.insert(group.id, Arc::clone(&group));
+        self.group_names.insert(&group.namespace, &group.name, &group);
         self.groups.insert(full_name(&group.namespace, &group.name), group);
     }
 
     pub(crate) fn remove_group(&mut self, group: &SubscriptionGroup) {
         self.groups_removed += 1;
         self.groups_by_id.remove(&group.id);
+        self.group_names.remove(&group.namespace, &group.name);
         self.groups.remove(&full_name(&group.namespace, &group.name));
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt as _};
 use mq_protocol::cluster as wire;
 use mq_protocol::cluster::fetch_snapshot_request::Part as WirePart;
 use mq_store::commit_log::CommitLog;
@@ -20,6 +20,8 @@ use crate::network::peers::Peer;
 
 /// Largest accepted chunk.
 const CHUNK_MAX: usize = 8 << 20;
+/// Each queue has a file of its own, whose round trip and syncs take far longer than its bytes.
+const CONCURRENT_FILES: usize = 8;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
@@ -68,11 +70,16 @@ pub(crate) async fn fetch(
     let (offer, manifest) = open(cx, sender).await?;
     validate(manifest.snapshot).map_err(FetchError::Peer)?;
     let (snapshot, bytes) = (manifest.snapshot, manifest.bytes());
+    let exclusive = tokio::select! {
+        exclusive = cx.staging.clone().lock_owned() => Arc::new(exclusive),
+        never = keep_offer_alive(cx, sender, offer) => match never {},
+    };
     let cancel = Cancel::default();
+    let transfer = Transfer { cx, sender, offer, progress, exclusive };
     let (files, local_log, cancelled) = (cx.files.clone(), local_log.clone(), cancel.0.clone());
     // Preparing reads all local data, which takes time proportional to the log size.
     let prepared = tokio::select! {
-        prepared = blocking(cx, move || Staging::prepare(&files, manifest, &local_log, &cancelled)) => prepared,
+        prepared = transfer.blocking(move || Staging::prepare(&files, manifest, &local_log, &cancelled)) => prepared,
         never = keep_offer_alive(cx, sender, offer) => match never {},
     };
     let staging = clean_if_failed(cx, prepared)?;
@@ -83,10 +90,20 @@ pub(crate) async fn fetch(
         group = %cx.config.group, from = sender.id, %snapshot, bytes, missing_bytes, parts = missing.len(), "fetching a snapshot"
     );
     let staging = Arc::new(staging);
-    for missing in missing {
-        let done = fetch_part(cx, sender, offer, &staging, missing, progress).await;
-        clean_if_failed(cx, done)?;
-    }
+    let fetch_all = async {
+        let (segments, files): (Vec<_>, Vec<_>) =
+            missing.iter().partition(|part| matches!(part, Part::Segment(_)));
+        for (parts, limit) in [(segments, 1), (files, CONCURRENT_FILES)] {
+            let parts = futures::stream::iter(parts.into_iter().map(Ok));
+            parts.try_for_each_concurrent(limit, |part| transfer.fetch_part(&staging, part)).await?;
+        }
+        Ok(())
+    };
+    let fetched = fetch_all.await;
+    drop(transfer);
+    // After a failure, other files may still be being written.
+    let _exclusive = cx.staging.lock().await;
+    clean_if_failed(cx, fetched)?;
     Arc::into_inner(staging).ok_or_else(|| peer_error("a chunk is still being written"))
 }
 
@@ -100,26 +117,6 @@ fn clean_if_failed<T>(cx: &Context, result: Result<T, FetchError>) -> Result<T, 
         cx.fatal.raise_failed_sync(&error);
     }
     result
-}
-
-/// Runs blocking work, after that of an earlier, cancelled transfer has ended. Only I/O errors count as local failures.
-async fn blocking<T: Send + 'static>(
-    cx: &Context,
-    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, FetchError> {
-    let exclusive = cx.staging.clone().lock_owned().await;
-    let fatal = cx.fatal.clone();
-    let work = move || {
-        let _exclusive = exclusive;
-        work().inspect_err(|error| fatal.raise_failed_sync(error))
-    };
-    match tokio::task::spawn_blocking(work).await {
-        Ok(Ok(done)) => Ok(done),
-        Ok(Err(error)) if error.is_no_space() => Err(FetchError::NoSpace(error.to_string())),
-        Ok(Err(error @ StoreError::Io { .. })) => Err(FetchError::Local(error)),
-        Ok(Err(error)) => Err(peer_error(error)),
-        Err(error) => Err(peer_error(error)),
-    }
 }
 
 async fn open(cx: &Context, sender: &Sender) -> Result<(u64, Manifest), FetchError> {
@@ -208,53 +205,72 @@ fn part_len(manifest: &Manifest, part: Part) -> u64 {
     }
 }
 
-/// Downloads the rest of one part and appends it.
-async fn fetch_rest<W: PartWriter>(
-    cx: &Context,
-    sender: &Sender,
+/// One attempt to download an offer.
+struct Transfer<'a> {
+    cx: &'a Context,
+    sender: &'a Sender,
     offer: u64,
-    wire: WirePart,
-    progress: &Progress,
-    mut writer: W,
-    end: u64,
-) -> Result<W, FetchError> {
-    while writer.at() < end {
-        let data = fetch_chunk(cx, sender, offer, wire, writer.at()).await?;
-        if data.len() as u64 > end - writer.at() {
-            return Err(peer_error(format!(
-                "a chunk of {} bytes extends past the end of its part",
-                data.len()
-            )));
-        }
-        progress.add(data.len() as u64);
-        writer = blocking(cx, move || writer.write(&data).map(|()| writer)).await?;
-    }
-    Ok(writer)
+    progress: &'a Progress,
+    /// Blocking work holds it too, so that it has ended before the next transfer begins.
+    exclusive: Arc<tokio::sync::OwnedMutexGuard<()>>,
 }
 
-async fn fetch_part(
-    cx: &Context,
-    sender: &Sender,
-    offer: u64,
-    staging: &Arc<Staging>,
-    part: Part,
-    progress: &Progress,
-) -> Result<(), FetchError> {
-    let (for_open, for_finish) = (staging.clone(), staging.clone());
-    match part {
-        Part::Segment(at) => {
-            let end = staging.manifest().segments[at].end.0;
-            let writer = blocking(cx, move || for_open.segment(at)).await?;
-            let writer =
-                fetch_rest(cx, sender, offer, WirePart::Segment(at as u32), progress, writer, end).await?;
-            blocking(cx, move || for_finish.finish_segment(at, &writer)).await
+impl Transfer<'_> {
+    /// Runs blocking work. Only I/O errors count as local failures.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, FetchError> {
+        let (exclusive, fatal) = (self.exclusive.clone(), self.cx.fatal.clone());
+        let work = move || {
+            let _exclusive = exclusive;
+            work().inspect_err(|error| fatal.raise_failed_sync(error))
+        };
+        match tokio::task::spawn_blocking(work).await {
+            Ok(Ok(done)) => Ok(done),
+            Ok(Err(error)) if error.is_no_space() => Err(FetchError::NoSpace(error.to_string())),
+            Ok(Err(error @ StoreError::Io { .. })) => Err(FetchError::Local(error)),
+            Ok(Err(error)) => Err(peer_error(error)),
+            Err(error) => Err(peer_error(error)),
         }
-        Part::File(at) => {
-            let end = staging.manifest().files[at].len;
-            let writer = blocking(cx, move || for_open.file(at)).await?;
-            let writer =
-                fetch_rest(cx, sender, offer, WirePart::File(at as u32), progress, writer, end).await?;
-            blocking(cx, move || for_finish.finish_file(at, &writer)).await
+    }
+
+    /// Downloads the rest of one part and appends it.
+    async fn fetch_rest<W: PartWriter>(
+        &self,
+        wire: WirePart,
+        mut writer: W,
+        end: u64,
+    ) -> Result<W, FetchError> {
+        while writer.at() < end {
+            let data = fetch_chunk(self.cx, self.sender, self.offer, wire, writer.at()).await?;
+            if data.len() as u64 > end - writer.at() {
+                return Err(peer_error(format!(
+                    "a chunk of {} bytes extends past the end of its part",
+                    data.len()
+                )));
+            }
+            self.progress.add(data.len() as u64);
+            writer = self.blocking(move || writer.write(&data).map(|()| writer)).await?;
+        }
+        Ok(writer)
+    }
+
+    async fn fetch_part(&self, staging: &Arc<Staging>, part: Part) -> Result<(), FetchError> {
+        let (for_open, for_finish) = (staging.clone(), staging.clone());
+        match part {
+            Part::Segment(at) => {
+                let end = staging.manifest().segments[at].end.0;
+                let writer = self.blocking(move || for_open.segment(at)).await?;
+                let writer = self.fetch_rest(WirePart::Segment(at as u32), writer, end).await?;
+                self.blocking(move || for_finish.finish_segment(at, &writer)).await
+            }
+            Part::File(at) => {
+                let end = staging.manifest().files[at].len;
+                let writer = self.blocking(move || for_open.file(at)).await?;
+                let writer = self.fetch_rest(WirePart::File(at as u32), writer, end).await?;
+                self.blocking(move || for_finish.finish_file(at, &writer)).await
+            }
         }
     }
 }

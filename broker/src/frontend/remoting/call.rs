@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mq_auth::Actions;
-use mq_remoting::{Frame, Rejection, codec, response};
+use mq_remoting::{Frame, Rejection, codec, request, response};
 
 use super::requests::{Fence, spec, timeout};
 use super::{Failure, Port, RemotingFrontend, Result, execute};
@@ -69,8 +69,8 @@ impl Call {
     /// unless it has [`Fence::Once`].
     pub(super) async fn on_leader(&self) -> Result<Frame> {
         let fenced = (spec(self.request.code).fence == Fence::Term)
-            .then(|| RequestContext { fence: TermFence::On, ..self.cx.clone() });
-        Ok(self.relay(fenced.as_ref().unwrap_or(&self.cx)).await?)
+            .then(|| Box::new(RequestContext { fence: TermFence::On, ..self.cx.clone() }));
+        Ok(self.relay(fenced.as_deref().unwrap_or(&self.cx)).await?)
     }
 
     /// Takes the request to the leader with the context `cx`. The handler's own context has no fence, because it may be
@@ -78,7 +78,7 @@ impl Call {
     pub(super) async fn relay(&self, cx: &RequestContext) -> model::Result<Frame> {
         let (service, broker_group) = (self.service(), self.broker_group());
         if spec(self.request.code).fence == Fence::Once {
-            let once = Once(self.clone());
+            let once = Once(Box::new(self.clone()));
             return service
                 .relay(cx, broker_group, &once, |once, leader| Box::pin(once.0.respond(leader)))
                 .await;
@@ -102,6 +102,10 @@ impl Operation for Call {
     const NAME: &'static str = RemotingRequest::NAME;
     const IDEMPOTENT: bool = RemotingRequest::IDEMPOTENT;
 
+    fn is_routine(&self) -> bool {
+        [request::PULL_MESSAGE, request::GET_CONSUMER_LIST_BY_GROUP].contains(&self.request.code)
+    }
+
     async fn send(&self, peer: Peer) -> tonic::Result<model::Result<Frame>> {
         let frame = match codec::encode(&self.request) {
             Ok(frame) => frame,
@@ -117,7 +121,7 @@ impl Operation for Call {
 
 /// A request that is not idempotent.
 #[derive(Clone)]
-struct Once(Call);
+struct Once(Box<Call>);
 
 impl Operation for Once {
     type Response = Frame;

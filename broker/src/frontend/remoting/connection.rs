@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::members::{heartbeat, locks};
 use super::order::Order;
 use super::push::LinkChannel;
+use super::repeats::{Effect, Repeats};
 use super::requests::{self, Handler, Timeout, spec};
 use super::send::Sender;
 use super::{Call, Failure, Port, RemotingFrontend, Result, failure, members, receive};
@@ -64,10 +65,10 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
         locks: locks::Attempts::default(),
         has_warned: AtomicBool::new(false),
     };
-    let mut order = Order::default();
+    let (mut order, mut repeats) = (Order::default(), Repeats::default());
     tokio::select! {
         biased;
-        () = server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut order)) => {}
+        () = server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut order, &mut repeats)) => {}
         // Busy pulls can use up the task's whole budget. The sender's work is bounded by the sends that were read.
         never = tokio::task::coop::unconstrained(connection.sender.run()) => match never {},
     }
@@ -97,7 +98,12 @@ impl Connection {
         Call::new(Arc::clone(&self.template.frontend), Arc::clone(&self.template.port), request, cx)
     }
 
-    fn start(&self, mut request: Frame, order: &mut Order) -> BoxFuture<'_, Option<Frame>> {
+    fn start(
+        &self,
+        mut request: Frame,
+        order: &mut Order,
+        repeats: &mut Repeats,
+    ) -> BoxFuture<'_, Option<Frame>> {
         let (code, started, guard) = (request.code, Instant::now(), &self.template.service().guard);
         let admitted = match mq_auth::remoting::admit_in_part(guard, &mut request, self.address) {
             Ok(admitted) => admitted,
@@ -108,26 +114,18 @@ impl Connection {
                 return Box::pin(std::future::ready(response));
             }
         };
+        let effect = repeats.begin(&request);
+        if matches!(effect, Effect::Repeat) {
+            self.record(code, Some(&Frame::ok()), started);
+            return Box::pin(std::future::ready(None));
+        }
         let mut call = self.call(request);
         call.cx.principal = Principal::from(&admitted.caller);
         self.caller.lock().clone_from(&admitted.caller);
         let (language, is_one_way) = (call.request.language, call.request.one_way);
         members::observe(&call, &self.session);
         heartbeat::observe(code, &self.session);
-        let handling: BoxFuture<'_, Result<Frame>> = if matches!(spec(code).handler, Handler::Send) {
-            self.sender.start(call, &self.session).unwrap_or_else(|failure| Box::pin(async { Err(failure) }))
-        } else if code == request::LOCK_BATCH_MQ {
-            locks::start(call, &self.locks, &self.link)
-        } else if let Some(turn) = order.enqueue(&call.request) {
-            let earlier_locks = (code == request::UNLOCK_BATCH_MQ).then(|| self.locks.before_unlock());
-            Box::pin(async move {
-                OptionFuture::from(earlier_locks).await;
-                let _running = turn.wait().await;
-                receive(&call, &self.session).await
-            })
-        } else {
-            Box::pin(async move { receive(&call, &self.session).await })
-        };
+        let handling = self.handle(call, order);
         async move {
             let result = tokio::select! {
                 biased;
@@ -146,12 +144,31 @@ impl Connection {
             let response = result.map_or_else(|failure| failure.into_response(code, language), Some);
             self.record(code, response.as_ref(), started);
             self.count_lost_send(code, is_one_way, response.as_ref());
+            effect.end(response.as_ref());
             if let Some(response) = &response {
                 admitted.finish(response);
             }
             response
         }
         .boxed()
+    }
+
+    fn handle(&self, call: Call, order: &mut Order) -> BoxFuture<'_, Result<Frame>> {
+        let code = call.request.code;
+        if matches!(spec(code).handler, Handler::Send) {
+            self.sender.start(call, &self.session).unwrap_or_else(|failure| Box::pin(async { Err(failure) }))
+        } else if code == request::LOCK_BATCH_MQ {
+            locks::start(call, &self.locks, &self.link)
+        } else if let Some(turn) = order.enqueue(&call.request) {
+            let earlier_locks = (code == request::UNLOCK_BATCH_MQ).then(|| self.locks.before_unlock());
+            Box::pin(async move {
+                OptionFuture::from(earlier_locks).await;
+                let _running = turn.wait().await;
+                receive(&call, &self.session).await
+            })
+        } else {
+            Box::pin(async move { receive(&call, &self.session).await })
+        }
     }
 
     /// Counts a failed send whose client cannot learn of that.

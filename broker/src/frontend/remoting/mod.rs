@@ -16,6 +16,7 @@ mod pop;
 mod pull;
 mod push;
 mod record;
+mod repeats;
 mod reply;
 mod requests;
 mod retry;

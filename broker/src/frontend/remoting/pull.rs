@@ -27,7 +27,9 @@ const NO_LEADER_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn receive(call: &Call, _session: &Session) -> Result<Frame> {
     let started = Instant::now();
-    let response = match Box::pin(on_follower(call)).await? {
+    let follows = call.service().replica(call.broker_group()).is_some_and(|replica| !replica.leads());
+    let served = if follows { Box::pin(on_follower(call)).await? } else { None };
+    let response = match served {
         Some(response) => response,
         None => match call.on_leader().await {
             Ok(response) => response,

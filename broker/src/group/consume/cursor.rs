@@ -141,10 +141,15 @@ impl ConsumeService {
 
     /// Waits until the collected commits are applied.
     pub(crate) async fn flush_commits(&self, term: Term, deadline: Instant) -> Result<(), BrokerError> {
-        self.flush_while(|| true, term, deadline).await
+        let _flushing = self.begin_flush(deadline).await?;
+        let keys = Vec::from_iter(self.pulls.pending.lock().keys().copied());
+        for batch in keys.chunks(FLUSH_BATCH) {
+            self.flush_batch(batch, term, deadline).await?;
+        }
+        Ok(())
     }
 
-    /// Waits until the collected commit of one queue, if there is one, is applied.
+    /// Waits until the collected commit of one queue, if there is one, is applied. Others share its proposal.
     pub(crate) async fn flush_commit(
         &self,
         key: ProgressKey,
@@ -152,34 +157,50 @@ impl ConsumeService {
         deadline: Instant,
     ) -> Result<(), BrokerError> {
         let is_pending = || self.pulls.pending.lock().contains_key(&key);
-        if is_pending() { Box::pin(self.flush_while(is_pending, term, deadline)).await } else { Ok(()) }
+        let flush = || async {
+            let _flushing = self.begin_flush(deadline).await?;
+            if !is_pending() {
+                return Ok(());
+            }
+            let batch = {
+                let pending = self.pulls.pending.lock();
+                let keys = pending.range(key..).chain(pending.range(..key)).map(|(key, _)| *key);
+                Vec::from_iter(keys.take(FLUSH_BATCH))
+            };
+            self.flush_batch(&batch, term, deadline).await
+        };
+        if is_pending() { Box::pin(flush()).await } else { Ok(()) }
     }
 
-    /// Proposes all collected commits, unless an earlier flush has made that unnecessary.
-    async fn flush_while(
+    /// Flushes run one at a time, so that no copy of a commit is still on its way after one.
+    async fn begin_flush(&self, deadline: Instant) -> Result<tokio::sync::MutexGuard<'_, ()>, BrokerError> {
+        let now = Instant::now();
+        // Otherwise each request in a backlog would get its turn just before its deadline, and no flush would ever end.
+        let give_up = now + deadline.saturating_duration_since(now) / 2;
+        let flushing = tokio::time::timeout_at(give_up.into(), self.pulls.flushing.lock()).await;
+        // The timeout prefers a free lock, however late.
+        flushing.ok().filter(|_| Instant::now() <= give_up).ok_or(BrokerError::NoQuorum)
+    }
+
+    async fn flush_batch(
         &self,
-        is_needed: impl Fn() -> bool,
+        keys: &[ProgressKey],
         term: Term,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
-        // One at a time, so that no copy of a commit is still on its way after a flush.
-        let waiting = tokio::time::timeout_at(deadline.into(), self.pulls.flushing.lock());
-        let _flushing = waiting.await.map_err(|_| BrokerError::NoQuorum)?;
-        if !is_needed() {
-            return Ok(());
-        }
-        let commits: Vec<_> = self.pulls.pending.lock().clone().into_iter().collect();
-        for batch in commits.chunks(FLUSH_BATCH) {
-            let items = batch.iter().map(|(key, commit)| {
-                self.pull_commit_item(*key, (commit.reset_index, commit.offset), Action::Raise)
-            });
-            // A rejected commit is obsolete: its cursor was reset, or its topic or group deleted.
-            self.propose_each(term, items.collect(), deadline).await?;
-            let mut pending = self.pulls.pending.lock();
-            for (key, commit) in batch {
-                if pending.get(key) == Some(commit) {
-                    pending.remove(key);
-                }
+        let commits = {
+            let pending = self.pulls.pending.lock();
+            Vec::from_iter(keys.iter().filter_map(|key| Some((*key, *pending.get(key)?))))
+        };
+        let items = commits.iter().map(|(key, commit)| {
+            self.pull_commit_item(*key, (commit.reset_index, commit.offset), Action::Raise)
+        });
+        // A rejected commit is obsolete: its cursor was reset, or its topic or group deleted.
+        self.propose_each(term, items.collect(), deadline).await?;
+        let mut pending = self.pulls.pending.lock();
+        for (key, commit) in &commits {
+            if pending.get(key) == Some(commit) {
+                pending.remove(key);
             }
         }
         Ok(())

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mq_protocol::names;
+use mq_store::Term;
 
 use crate::group::BrokerGroup;
 use crate::group::members::contacts::MemberId;
@@ -24,7 +25,7 @@ impl BrokerService {
     /// Returns the sorted ids of a group's members in `broker` and in every other broker group that responds.
     pub(crate) async fn consumer_ids(
         &self,
-        Leader { group: broker, deadline, .. }: Leader<'_>,
+        Leader { group: broker, term, deadline }: Leader<'_>,
         group: &str,
     ) -> Result<Vec<String>> {
         names::group(group)?;
@@ -41,7 +42,7 @@ impl BrokerService {
                 MemberList::default()
             })
         });
-        let (own, mut lists) = tokio::join!(members(broker, group, deadline), join_all(asked));
+        let (own, mut lists) = tokio::join!(members(broker, group, term, deadline), join_all(asked));
         lists.push(list(broker, group, &own?));
         let mut ids = merge(&lists);
         // A disputed member may instead have joined during another broker group's outage. Then it is still connected.
@@ -68,8 +69,8 @@ impl BrokerService {
         request: &ListMembersRequest,
     ) -> Result<MemberList> {
         let (target, group) = (self.cluster.named_target(&request.broker_group)?, &request.consumer_group);
-        let local = |broker, _| async move {
-            let members = members(broker, group, cx.respond_by()).await?;
+        let local = |broker, term| async move {
+            let members = members(broker, group, term, cx.respond_by()).await?;
             let mut subscriptions = members.iter().flat_map(|member| &member.registration.subscriptions);
             let has_topic = subscriptions.any(|subscription| broker.topic("", &subscription.topic).is_some());
             Ok(if has_topic { list(broker, group, &members) } else { MemberList::default() })
@@ -78,9 +79,14 @@ impl BrokerService {
     }
 }
 
-/// The read is linearizable, because clients that act on different lists leave queues unconsumed.
-async fn members(broker: &BrokerGroup, group: &str, deadline: Instant) -> Result<Vec<Arc<Member>>> {
-    broker.read_barrier(deadline).await?;
+/// Only the current leader responds, because clients that act on different lists leave queues unconsumed.
+async fn members(
+    broker: &BrokerGroup,
+    group: &str,
+    term: Term,
+    deadline: Instant,
+) -> Result<Vec<Arc<Member>>> {
+    broker.confirm_leadership(term, deadline).await?;
     let view = &broker.open()?.view;
     Ok(view.group("", group).map(|group| view.members(&group)).unwrap_or_default())
 }
