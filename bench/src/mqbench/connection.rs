@@ -1,9 +1,11 @@
 //! A pipelining connection for the remoting protocol, to RaftMQ or RocketMQ.
 
 use std::collections::HashMap;
+use std::io::Write as _;
+use std::ops::Range;
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use mq_client::raw::Connector;
 use mq_protocol::signature::SigningKey;
 use mq_remoting::{Frame, codec, response};
@@ -13,10 +15,32 @@ use tokio::sync::{mpsc, oneshot};
 
 const QUEUED_MAX: usize = 1024;
 
-type Request = (Frame, Option<oneshot::Sender<Frame>>);
+/// Opaques have ten digits, so that one can replace another in an encoded request.
+const OPAQUES: Range<i32> = 1_000_000_000..i32::MAX;
+
+type Request = (Encoded, Option<oneshot::Sender<Frame>>);
 
 /// The access key and the signing key, if requests are signed.
 pub(crate) type Signer = Option<(String, SigningKey)>;
+
+/// A request that can be sent many times.
+#[derive(Clone)]
+pub(crate) struct Encoded {
+    bytes: Bytes,
+    opaque_at: usize,
+}
+
+impl Encoded {
+    pub(crate) fn new(mut request: Frame, signer: &Signer) -> Result<Self> {
+        const FIELD: &[u8] = b"\"opaque\":";
+        if let Some((access_key, key)) = signer {
+            key.sign_fields(access_key, &mut request.fields, &request.body);
+        }
+        let bytes = codec::encode(&Frame { opaque: OPAQUES.start, ..request })?;
+        let field = bytes.windows(FIELD.len()).position(|text| text == FIELD).context("no opaque")?;
+        Ok(Self { bytes, opaque_at: field + FIELD.len() })
+    }
+}
 
 #[derive(Clone)]
 pub(crate) struct Connection {
@@ -45,27 +69,20 @@ impl Connection {
         self.requests.is_closed()
     }
 
-    async fn write(&self, mut request: Frame, respond: Option<oneshot::Sender<Frame>>) {
-        if let Some((access_key, key)) = &self.signer {
-            key.sign_fields(access_key, &mut request.fields, &request.body);
-        }
-        self.requests.send((request, respond)).await.ok();
-    }
-
-    pub(crate) async fn send_one_way(&self, request: Frame) {
-        self.write(request.into_one_way(), None).await;
-    }
-
     /// Returns the response, whatever its code.
-    pub(crate) async fn request(&self, request: Frame) -> Result<Frame> {
+    pub(crate) async fn request(&self, request: Encoded) -> Result<Frame> {
         let (respond, response) = oneshot::channel();
-        self.write(request, Some(respond)).await;
+        self.requests.send((request, Some(respond))).await.ok();
         response.await.context("the connection is closed")
+    }
+
+    pub(crate) async fn send_one_way(&self, request: Encoded) {
+        self.requests.send((request, None)).await.ok();
     }
 
     /// Returns the response if it is a success.
     pub(crate) async fn call(&self, request: Frame) -> Result<Frame> {
-        success(self.request(request).await?)
+        success(self.request(Encoded::new(request, &self.signer)?).await?)
     }
 }
 
@@ -82,12 +99,13 @@ async fn exchange(
     let (mut input, mut output) = tokio::io::split(stream);
     let waiting = Mutex::new(HashMap::new());
     let write = async {
-        let (mut opaque, mut batch, mut bytes) = (0i32, Vec::new(), Vec::new());
+        let (mut opaques, mut batch, mut bytes) = (OPAQUES.cycle(), Vec::new(), Vec::new());
         while requests.recv_many(&mut batch, QUEUED_MAX).await > 0 {
             bytes.clear();
-            for (frame, respond) in batch.drain(..) {
-                opaque = opaque.wrapping_add(1);
-                bytes.extend_from_slice(&codec::encode(&Frame { opaque, ..frame })?);
+            for ((request, respond), opaque) in batch.drain(..).zip(&mut opaques) {
+                let opaque_at = bytes.len() + request.opaque_at;
+                bytes.extend_from_slice(&request.bytes);
+                write!(&mut bytes[opaque_at..], "{opaque}")?;
                 waiting.lock().extend(respond.map(|respond| (opaque, respond)));
             }
             output.write_all(&bytes).await?;
@@ -98,7 +116,9 @@ async fn exchange(
     let read = async {
         let mut bytes = BytesMut::new();
         loop {
-            bytes.reserve(64 << 10);
+            if bytes.capacity() - bytes.len() < 4 << 10 {
+                bytes.reserve(64 << 10);
+            }
             ensure!(input.read_buf(&mut bytes).await? > 0, "the broker closed the connection");
             while let Some(prefix) = bytes.first_chunk()
                 && let length = codec::frame_len(*prefix)?

@@ -18,6 +18,7 @@ use mq_bench::load::{self, Bodies, Sender, Window};
 use mq_bench::meter::{Meter, Report, mark_begin, mark_end};
 use parking_lot::RwLock;
 use serde_json::json;
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until};
 
 use crate::resources::QUEUES;
@@ -27,6 +28,8 @@ use crate::{Options, Protocol, time};
 /// [`START_INTERVAL_MAX`] for the one before it.
 const START_TIME: Duration = Duration::from_secs(15);
 const START_INTERVAL_MAX: Duration = Duration::from_millis(100);
+/// Clients that start at the same time.
+const STARTING_MAX: usize = 32;
 /// The default of the official clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const FILL_IN_FLIGHT: u32 = 256;
@@ -84,8 +87,10 @@ impl Fleet {
     /// Starts each client at its time, and waits until all are polling.
     async fn start<F: Future<Output = Result<()>>>(&self, client: impl Fn(u32) -> F) -> Result<()> {
         let (interval, client) = ((START_TIME / self.clients).min(START_INTERVAL_MAX), &client);
+        let starting = &Semaphore::new(STARTING_MAX);
         let start = |number| async move {
             sleep(interval * number).await;
+            let _turn = starting.acquire().await?;
             client(number).await
         };
         try_join_all((0..self.clients).map(start)).await.map(drop)
@@ -148,9 +153,12 @@ pub(crate) async fn serve(options: &Options) -> Result<()> {
         fleet.start(|client| grpc::start(&fleet, &leader, client)).await?;
         return execute(options, &fleet, leader).await;
     }
+    let started = Instant::now();
     let site = remoting::Site::create(options, &fleet).await?;
+    eprintln!("created the topics and groups after {:.1?}", started.elapsed());
     let producer = Arc::new(remoting::Producer::start(&site).await?);
     fill(options, &producer, site.broker_groups).await?;
+    eprintln!("starting the consumers after {:.1?}", started.elapsed());
     fleet.start(|client| remoting::start(&site, client)).await?;
     execute(options, &fleet, producer).await
 }

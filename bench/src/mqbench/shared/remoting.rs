@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Fleet, REQUEST_TIMEOUT};
 use crate::Options;
-use crate::connection::{Connection, Signer, success};
+use crate::connection::{Connection, Encoded, Signer, success};
 use crate::remoting::send_request;
 use crate::resources::{self, QUEUES, eventually};
 
@@ -133,8 +133,8 @@ struct Client {
     /// The number and name of each group, and its two topics.
     groups: Vec<(u32, String, [String; 2])>,
     name_server: Connection,
-    /// By broker group.
-    masters: Mutex<BTreeMap<String, String>>,
+    /// By broker group: its master's address, and the connection once it is known.
+    masters: Mutex<BTreeMap<String, (String, Option<Connection>)>>,
     connections: tokio::sync::Mutex<HashMap<String, Connection>>,
     this: Weak<Self>,
 }
@@ -176,7 +176,12 @@ impl Client {
         let route: Route =
             parse(&timeout(REQUEST_TIMEOUT, self.name_server.call(route_query(topic))).await??)?;
         let master = |mut data: BrokerData| Some((data.broker_name, data.broker_addrs.remove("0")?));
-        self.masters.lock().extend(route.broker_datas.into_iter().filter_map(master));
+        for (broker, address) in route.broker_datas.into_iter().filter_map(master) {
+            let mut masters = self.masters.lock();
+            if masters.get(&broker).is_none_or(|(known, _)| *known != address) {
+                masters.insert(broker, (address, None));
+            }
+        }
         Ok(())
     }
 
@@ -187,9 +192,21 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the connection to a broker group's master. A new one begins with a heartbeat.
+    /// Returns the connection to a broker group's master.
     async fn connection(&self, broker: &str) -> Result<Connection> {
-        let address = self.masters.lock().get(broker).context("no route")?.clone();
+        let address = match self.masters.lock().get(broker).context("no route")? {
+            (_, Some(connection)) if !connection.is_closed() => return Ok(connection.clone()),
+            (address, _) => address.clone(),
+        };
+        let connection = Box::pin(self.connect(address.clone())).await?;
+        if let Some(master) = self.masters.lock().get_mut(broker).filter(|master| master.0 == address) {
+            master.1 = Some(connection.clone());
+        }
+        Ok(connection)
+    }
+
+    /// A new connection begins with a heartbeat.
+    async fn connect(&self, address: String) -> Result<Connection> {
         let mut connections = self.connections.lock().await;
         if let Some(open) = connections.get(&address).filter(|connection| !connection.is_closed()) {
             return Ok(open.clone());
@@ -212,13 +229,16 @@ impl Client {
         }
     }
 
-    async fn request(&self, broker: &str, request: Frame, time: Duration) -> Result<Frame> {
-        let connection = Box::pin(self.connection(broker)).await?;
-        timeout(time, connection.request(request.with("bname", broker))).await?
+    fn encode(&self, broker: &str, request: Frame) -> Result<Encoded> {
+        Encoded::new(request.with("bname", broker), &self.site.signer)
+    }
+
+    async fn request(&self, broker: &str, request: Encoded, time: Duration) -> Result<Frame> {
+        timeout(time, self.connection(broker).await?.request(request)).await?
     }
 
     async fn call(&self, broker: &str, request: Frame) -> Result<Frame> {
-        success(self.request(broker, request, REQUEST_TIMEOUT).await?)
+        success(self.request(broker, self.encode(broker, request)?, REQUEST_TIMEOUT).await?)
     }
 
     fn heartbeat(&self) -> Frame {
@@ -264,7 +284,14 @@ struct Queue {
     topic: String,
     broker: String,
     id: u32,
-    offset: AtomicU64,
+    position: Mutex<Option<Position>>,
+}
+
+/// An offset, with the requests that a consumer repeats there.
+struct Position {
+    offset: u64,
+    pull: Encoded,
+    commit: Encoded,
 }
 
 impl Queue {
@@ -274,17 +301,21 @@ impl Queue {
     }
 
     async fn find_offset(&self, client: &Client) -> Result<()> {
-        let query = self.request(request::QUERY_CONSUMER_OFFSET);
+        let query = client.encode(&self.broker, self.request(request::QUERY_CONSUMER_OFFSET))?;
         let mut found = client.request(&self.broker, query, REQUEST_TIMEOUT).await?;
         if found.code == response::QUERY_NOT_FOUND {
             found = client.call(&self.broker, self.request(request::GET_MAX_OFFSET)).await?;
         }
-        self.offset.store(success(found)?.optional_text("offset").context("no offset")?.parse()?, Relaxed);
-        Ok(())
+        self.move_to(client, success(found)?.optional_text("offset"))
     }
 
-    async fn pull(&self, client: &Client) -> Result<()> {
-        let offset = self.offset.load(Relaxed);
+    fn move_to(&self, client: &Client, offset: Option<&str>) -> Result<()> {
+        let (offset, mut position) = (offset.context("no offset")?.parse()?, self.position.lock());
+        if position.as_ref().is_some_and(|position| position.offset == offset) {
+            return Ok(());
+        }
+        let commit =
+            self.request(request::UPDATE_CONSUMER_OFFSET).with("commitOffset", offset).into_one_way();
         let pull = (self.request(request::PULL_MESSAGE).with("queueOffset", offset))
             .with("maxMsgNums", 32)
             .with("maxMsgBytes", 256 << 10)
@@ -293,11 +324,18 @@ impl Queue {
             .with("suspendTimeoutMillis", SUSPEND_MS)
             .with("subVersion", client.site.run_id / 1_000)
             .with("expressionType", "TAG");
+        let (pull, commit) = (client.encode(&self.broker, pull)?, client.encode(&self.broker, commit)?);
+        *position = Some(Position { offset, pull, commit });
+        Ok(())
+    }
+
+    async fn pull(&self, client: &Client) -> Result<()> {
+        let pull = self.position.lock().as_ref().context("no offset")?.pull.clone();
         let mut pulled = client.request(&self.broker, pull, PULL_TIMEOUT).await?;
         if ![response::PULL_NOT_FOUND, response::PULL_RETRY_IMMEDIATELY].contains(&pulled.code) {
             pulled = success(pulled)?;
         }
-        self.offset.store(pulled.optional_text("nextBeginOffset").context("no offset")?.parse()?, Relaxed);
+        self.move_to(client, pulled.optional_text("nextBeginOffset"))?;
         let mut rest = &pulled.body[..];
         while !rest.is_empty() {
             let (body, after) = next_body(rest).context("a message is truncated")?;
@@ -327,9 +365,8 @@ fn next_body(messages: &[u8]) -> Option<(&[u8], &[u8])> {
 
 async fn commit(client: Arc<Client>, queues: Arc<[Arc<Queue>]>) -> Result<()> {
     for queue in &*queues {
-        let commit =
-            queue.request(request::UPDATE_CONSUMER_OFFSET).with("commitOffset", queue.offset.load(Relaxed));
-        client.connection(&queue.broker).await?.send_one_way(commit.with("bname", &queue.broker)).await;
+        let commit = queue.position.lock().as_ref().context("no offset")?.commit.clone();
+        client.connection(&queue.broker).await?.send_one_way(commit).await;
     }
     Ok(())
 }
@@ -349,7 +386,7 @@ pub(super) async fn start(site: &Arc<Site>, number: u32) -> Result<()> {
                 client.brokers().iter().flat_map(|broker| (0..count).map(move |id| (broker, id)))
             {
                 let (group, topic, broker) = ((*group, name.clone()), topic.clone(), broker.clone());
-                let queue = Arc::new(Queue { group, topic, broker, id, offset: AtomicU64::new(0) });
+                let queue = Arc::new(Queue { group, topic, broker, id, position: Mutex::default() });
                 eventually(async || counted(queue.find_offset(&client).await)).await?;
                 tokio::spawn(queue.clone().consume(client.clone()));
                 queues.push(queue);
@@ -390,13 +427,14 @@ impl Sender for Producer {
         let queue = number / u64::from(site.fleet.topics);
         let broker = &self.brokers[(queue / u64::from(QUEUES) % site.broker_groups) as usize];
         let send = send_request(&site.fleet.topic(number), queue, (site.run_id, number), body)?;
+        let send = self.client.encode(broker, send)?;
         let attempts = async {
             for _ in 1..SEND_ATTEMPTS {
                 if let Ok(response) = self.client.request(broker, send.clone(), REQUEST_TIMEOUT).await {
                     return success(response);
                 }
             }
-            self.client.call(broker, send).await
+            success(self.client.request(broker, send, REQUEST_TIMEOUT).await?)
         };
         timeout(REQUEST_TIMEOUT, attempts).await.context("send")?.map(drop)
     }
