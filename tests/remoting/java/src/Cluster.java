@@ -43,8 +43,11 @@ final class Cluster {
 
     /** Creates the topic in every broker group, with at least four queues in all. */
     void createTopic(String topic) throws Exception {
+        createTopic(topic, masters().size() == 1 ? 4 : 2);
+    }
+
+    void createTopic(String topic, int queues) throws Exception {
         Map<String, String> masters = masters();
-        int queues = masters.size() == 1 ? 4 : 2;
         for (String address : masters.values()) admin.createAndUpdateTopicConfig(address, new TopicConfig(topic, queues, queues, 6));
         Check.await("the route of " + topic, () -> queues(topic).size() == queues * masters.size());
     }

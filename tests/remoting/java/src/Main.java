@@ -39,6 +39,7 @@ public final class Main {
     private static Map<String, Body> cases(String version) {
         Map<String, Body> all = new LinkedHashMap<>();
         if (SkipCases.CLUSTER_DIR != null) return SkipCases.cases();
+        if (SharedCases.ENABLED) return SharedCases.cases();
         all.put("reset_running", OffsetCases::resetRunning);
         all.put("retry_dead_letter", PushCases::retryToDeadLetter);
         all.put("orderly_rebalance", OrderlyCases::rebalance);
