@@ -263,6 +263,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has reached a connection limit"
           runbook: docs/operations/sizing.md#sizing
+      - alert: RaftMQLimitReached
+        expr: increase(raftmq_limit_reached_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has reached the limit {{ $labels.limit }}; mqadmin status has the remedy"
+          runbook: docs/operations/sizing.md#limits
       - alert: RaftMQPlaintextClients
         expr: increase(raftmq_plaintext_rejections_total[5m]) > 0
         for: 10m

@@ -124,6 +124,8 @@ tests:
       - {series: 'raftmq_health_check_failed{instance="b1", check="auxiliary_tasks"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="witness_disk"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="connections"}', values: 1x15}
+      - {series: 'raftmq_limit_reached_total{instance="b1", limit="quota"}', values: 0+1x15}
+      - {series: 'raftmq_limit_reached_total{instance="b1", limit="clients"}', values: 7x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="certificate"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="certificate_names"}', values: 1x15}
     promql_expr_test:
@@ -131,6 +133,7 @@ tests:
         eval_time: 14m
         exp_samples:
           - {labels: '{alertname="RaftMQPlaintextClients"}', value: 1}
+          - {labels: '{alertname="RaftMQLimitReached"}', value: 1}
           - {labels: '{alertname="RaftMQMemberNotServing", check="serving"}', value: 1}
           - {labels: '{alertname="RaftMQClockSkewed", check="clock"}', value: 1}
           - {labels: '{alertname="RaftMQStoreTimeAhead", check="store_time"}', value: 1}
