@@ -24,7 +24,7 @@ TIMER_LABELS = f"{TOPIC_LABELS} storage_medium storage_type"
 # Type and labels of the metrics that mqadmin's traffic on a healthy cluster leaves empty. All others must have samples.
 CONDITIONAL_METRICS = {
     "raftmq_acl_age_seconds": ("gauge", ""),
-    "raftmq_busy_sends": ("counter", TOPIC_LABELS),
+    "raftmq_busy_sends": ("counter", "node_id topic"),
     "raftmq_contradicting_filters": ("gauge", "consumer_group group topic"),
     "raftmq_name_witness_log_bytes": ("gauge", "group"),
     "raftmq_quota_delay_seconds": ("counter", "group kind name"),

@@ -70,6 +70,12 @@ impl Quotas {
         self.0.store(Arc::new(quotas.into_iter().map(entry).collect()));
     }
 
+    /// Returns the quota of a topic or user without a namespace.
+    pub(crate) fn get(&self, kind: Kind, name: &str) -> Option<Quota> {
+        let all = Some(self.0.load()).filter(|all| !all.is_empty())?;
+        all.get(&Subject { kind, name: name.to_owned() }).map(|entry| entry.quota)
+    }
+
     /// Returns the limiter of a topic, user or consumer group in a broker group, if it has a quota.
     pub(crate) fn limiter(
         &self,

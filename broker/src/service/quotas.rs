@@ -1,5 +1,6 @@
 //! Delays sends and deliveries that exceed a quota, on the leader.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -15,6 +16,8 @@ use crate::model::{Error, ErrorCode, Holder, RequestContext, Resource, Result, S
 
 /// A send waits for this long at most, and for a third of its remaining time.
 const SEND_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Combined sends take at most this fraction of one second of a quota.
+const COMBINED_PER_SECOND: u64 = 10;
 /// The memory of a waiting send apart from its messages.
 const SEND_OVERHEAD_BYTES: u64 = 4 << 10;
 
@@ -39,6 +42,18 @@ impl BrokerService {
         let with_limiter =
             |(kind, name)| Some((kind, name, self.cluster.quotas.limiter(&broker.name, kind, name)?));
         subjects.filter(|_| !is_derived(&topic.name)).filter_map(with_limiter).collect()
+    }
+
+    /// Returns the messages and bytes up to which independent sends may be combined. A quota passes a request only whole.
+    pub(crate) fn combining_limits(&self, cx: &RequestContext, topic: &str) -> [usize; 2] {
+        let subjects = [(Kind::Topic, topic)].into_iter().chain(cx.user().map(|user| (Kind::User, user)));
+        let quotas = subjects.filter_map(|(kind, name)| self.cluster.quotas.get(kind, name));
+        quotas.fold([usize::MAX; 2], |[messages, bytes], quota| {
+            let part = |rate: Option<NonZeroU64>| {
+                rate.map_or(usize::MAX, |rate| (rate.get() / COMBINED_PER_SECOND) as usize)
+            };
+            [messages.min(part(quota.messages)), bytes.min(part(quota.bytes))]
+        })
     }
 
     /// Waits until the quotas allow a send. One that they would delay too long also waits before it is rejected, because

@@ -477,6 +477,20 @@ impl Deliveries {
     }
 }
 
+impl Deliveries {
+    /// Returns how many more deliveries a consumer group may select, so that it holds no more than remain free.
+    pub(crate) fn share_left(&self, group: GroupRef) -> u64 {
+        let queues = || self.queues.range(ProgressKey::within(&SubscriptionKey::of_group(group)));
+        share_left(self.total, || queues().map(|(_, progress)| progress.in_flight.len() as u64).sum())
+    }
+}
+
+/// `held` counts the group's deliveries, which is needed only if there are many in all.
+fn share_left(total: u64, held: impl FnOnce() -> u64) -> u64 {
+    let held = if total < MAX_IN_FLIGHT / 3 { total } else { held() };
+    MAX_IN_FLIGHT.saturating_sub(total + held).div_ceil(2)
+}
+
 /// Implements [`Deliveries::capacity`] for a queue with `held` deliveries in a broker group with room for `free`.
 fn in_flight_capacity(held: u64, postponed: u64, free: u64) -> u64 {
     let guaranteed = MAX_IN_FLIGHT_PER_QUEUE.saturating_sub(held).min(free);
@@ -487,6 +501,13 @@ fn in_flight_capacity(held: u64, postponed: u64, free: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn consumer_group_leaves_as_many_deliveries_as_it_holds() {
+        let left = |total, held| share_left(total, || held);
+        assert_eq!([left(499_999, 499_999), left(500_000, 500_000)], [1, 0]);
+        assert_eq!([left(500_000, 0), left(750_000, 250_000), left(MAX_IN_FLIGHT, 0)], [250_000, 0, 0]);
+    }
 
     #[test]
     fn postponed_deliveries_leave_room_for_other_queues() {

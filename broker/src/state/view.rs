@@ -61,8 +61,16 @@ pub(crate) struct Shared {
     pub topics_changed: Arc<watch::Sender<u64>>,
     /// Number of topic deletions written since the state was opened.
     pub topics_removed: AtomicU64,
-    /// The physical offset, queue and queue offset of the oldest message when it was last searched for.
-    pub oldest_message: Mutex<Option<(LogOffset, QueueId, u64)>>,
+    pub oldest_message: Mutex<OldestMessage>,
+}
+
+/// The last search for the oldest message.
+#[derive(Default)]
+pub(crate) struct OldestMessage {
+    /// Its physical offset, queue and queue offset.
+    pub found: Option<(LogOffset, QueueId, u64)>,
+    /// The topics that are still to be searched.
+    pub remaining: Vec<Arc<Topic>>,
 }
 
 impl Shared {

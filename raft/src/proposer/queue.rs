@@ -103,13 +103,15 @@ impl FairQueue {
         }
     }
 
-    /// Returns the source of the longest queue, which is usually `latest`.
+    /// Returns the source of the longest queue, which is usually `latest`. Commands count only once they are half of all.
     fn longest(&self, latest: Source) -> Source {
         let total = self.bytes as u64 + self.requests as u64 * OVERHEAD_BYTES;
         if self.queues.get(&latest).is_some_and(|queue| 2 * queue.cost >= total) {
             return latest;
         }
-        let longest = self.queues.iter().max_by_key(|(source, queue)| (queue.cost, **source == latest));
+        let candidates =
+            self.queues.iter().filter(|(source, queue)| source.is_some() || 2 * queue.cost >= total);
+        let longest = candidates.max_by_key(|(source, queue)| (queue.cost, **source == latest));
         longest.map_or(latest, |(source, _)| *source)
     }
 
@@ -248,6 +250,15 @@ mod tests {
         assert_eq!(fixture.batches(usize::MAX), [[4, 5, 6, 0]]);
         fixture.push(Some(1), 1, 500 * KIB);
         assert_eq!(fixture.batches(usize::MAX), [[8]], "a single request is always admitted");
+    }
+
+    #[test]
+    fn flood_over_many_sources_does_not_displace_commands() {
+        let mut fixture = Fixture::default();
+        fixture.limits.waiting_calls = 100;
+        (0..100).for_each(|source| drop(fixture.push(Some(source), 1, KIB)));
+        (0..20).for_each(|_| drop(fixture.push(None, 1, 1)));
+        assert_eq!(fixture.rejected(), Vec::from_iter(80..100));
     }
 
     #[test]

@@ -129,10 +129,14 @@ impl ConsumeService {
         let (mut offset, mut caught_up, mut waited, mut grant) = (read.offset, false, false, None);
         loop {
             leadership.mark_unchanged();
+            let topics_index = self.view.topics_index();
             let Some(id) = authorize()? else { return Ok(empty(read.offset, false)) };
             let notifier = self.view.shared().arrivals.queue_notifier(id);
             // Register before scanning, so that a message that arrives in between is not missed.
             let notified = notifier.notified();
+            if self.view.topics_index() != topics_index {
+                continue;
+            }
             let (min, end) = self.view.queue_range(id);
             if !(min..=end).contains(&offset) {
                 if std::mem::replace(&mut caught_up, true) {

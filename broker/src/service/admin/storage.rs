@@ -66,25 +66,26 @@ fn measure(shared: &Shared, data: &Path, deadline: Instant) -> Result<Storage, B
 }
 
 /// Returns the physical offset of the oldest message in a queue. It stays the oldest for as long as its queue has it.
+/// A search that reaches the deadline continues in the next call.
 fn oldest_message(shared: &Shared, deadline: Instant) -> Result<Option<LogOffset>, BrokerError> {
-    let is_kept = |(_, queue, min): &(LogOffset, QueueId, u64)| {
-        shared.topic_of(*queue).is_some() && shared.queues.range(*queue).0.0 == *min
+    let is_kept = |(_, queue, min): (LogOffset, QueueId, u64)| {
+        shared.topic_of(queue).is_some() && shared.queues.range(queue).0.0 == min
     };
-    let known = *shared.oldest_message.lock();
-    let mut oldest = known.filter(is_kept);
-    let topics = if oldest.is_some() { Vec::new() } else { shared.catalog.read().topics() };
-    for topic in topics {
+    let timed_out = || BrokerError::ReadTimeout { operation: "finding the oldest message" };
+    let mut search = shared.oldest_message.try_lock_until(deadline).ok_or_else(timed_out)?;
+    if !search.found.map_or(!search.remaining.is_empty(), is_kept) {
+        (search.found, search.remaining) = (None, shared.catalog.read().topics());
+    }
+    while let Some(topic) = search.remaining.last().cloned() {
         if Instant::now() > deadline {
-            return Err(BrokerError::ReadTimeout { operation: "finding the oldest message" });
+            return Err(timed_out());
         }
         for queue in (0..topic.queues).map(|queue| QueueId::new(topic.id, topic.incarnation, queue)) {
             let min = shared.queues.range(queue).0.0;
-            oldest = oldest
-                .into_iter()
-                .chain(unit_at(shared, queue, min)?.map(|unit| (unit.offset, queue, min)))
-                .min();
+            let first = unit_at(shared, queue, min)?.map(|unit| (unit.offset, queue, min));
+            search.found = search.found.into_iter().chain(first).min();
         }
+        search.remaining.pop();
     }
-    *shared.oldest_message.lock() = oldest;
-    Ok(oldest.map(|(offset, ..)| offset))
+    Ok(search.found.map(|(offset, ..)| offset))
 }

@@ -93,6 +93,22 @@ async fn send_that_would_wait_too_long_is_rejected_until_the_quota_is_deleted() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pipelined_sends_are_not_combined_past_the_quota() {
+    let mut cluster = limited(&[("topic:orders", "messages=200")]).await;
+    let (client, started) = (&mut connect(&cluster.configs[1]).await, Instant::now());
+    let mut pipelined = Vec::new();
+    for _ in 0..1_000 {
+        pipelined.push(client.send(send("orders", 0, "x", &[])).await.expect("sent"));
+    }
+    let mut stored = 0;
+    for opaque in pipelined {
+        stored += u128::from(client.response(opaque).await.expect("a response").code == response::SUCCESS);
+    }
+    assert!((1..=200 + started.elapsed().as_millis() / 5).contains(&stored), "{stored}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn consumer_group_drains_at_its_rate_without_errors_or_redeliveries() {
     const BACKLOG: usize = 400;
     let mut cluster = limited(&[("group:g", "messages=200"), ("group:pulling", "messages=200")]).await;

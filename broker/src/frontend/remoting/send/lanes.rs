@@ -31,6 +31,10 @@ const LINGER_MAX: Duration = Duration::from_millis(10);
 pub(super) trait Queued: Sized {
     /// Returns its messages and bytes.
     fn size(&self) -> (usize, usize);
+    /// Returns the messages and bytes that a request to `topic` which starts with it may have.
+    fn limits(&self, _topic: &str) -> [usize; 2] {
+        [usize::MAX; 2]
+    }
     /// Fails it if its deadline has passed or its result is no longer awaited.
     fn unless_expired(self) -> Option<Self>;
     /// Returns whether the CPUs limit the writes of its broker group.
@@ -105,7 +109,7 @@ impl<S: Queued> Lanes<S> {
 
     async fn request(&self, topic: Arc<str>) {
         let (queues, sends, is_exclusive) = self.update(&topic, |lane| {
-            let (queues, sends, is_full) = lane.take();
+            let (queues, sends, is_full) = lane.take(&topic);
             lane.is_claimed = !is_full && sends.first().is_some_and(S::is_cpu_bound);
             (queues, sends, lane.is_claimed)
         });
@@ -144,15 +148,19 @@ impl<S: Queued> Lane<S> {
 
     /// Removes the oldest sends of ready queues that fit into one request. Returns the queues, the sends, and whether
     /// the request is full.
-    fn take(&mut self) -> (Vec<u32>, Vec<S>, bool) {
+    fn take(&mut self, topic: &str) -> (Vec<u32>, Vec<S>, bool) {
         let (mut queues, mut sends) = (Vec::new(), Vec::new());
-        let (mut count, mut bytes, mut is_full) = (0, 0, false);
+        let (mut count, mut bytes, mut is_full, mut limits) = (0, 0, false, None);
         while !is_full && let Some(queue) = self.ready.pop_front() {
             let (waiting, before) = (self.queues.entry(queue).or_default(), sends.len());
             while let Some(next) = waiting.pop_front() {
                 let Some(next) = next.unless_expired() else { continue };
                 let (messages, size) = next.size();
-                is_full = count > 0 && (count + messages > MESSAGES_MAX || bytes + size > COMBINED_BYTES_MAX);
+                is_full = sends.first().is_some_and(|first: &S| {
+                    let [messages_max, bytes_max] = *limits.get_or_insert_with(|| first.limits(topic));
+                    count + messages > MESSAGES_MAX.min(messages_max)
+                        || bytes + size > COMBINED_BYTES_MAX.min(bytes_max)
+                });
                 if is_full {
                     waiting.push_front(next);
                     break;

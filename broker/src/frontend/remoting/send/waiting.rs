@@ -33,6 +33,10 @@ impl Queued for Waiting {
         (self.messages.len(), bytes.sum())
     }
 
+    fn limits(&self, topic: &str) -> [usize; 2] {
+        self.call.service().combining_limits(&self.call.cx, topic)
+    }
+
     fn unless_expired(self) -> Option<Self> {
         if self.call.cx.respond_by() > Instant::now() && !self.result.is_closed() {
             return Some(self);

@@ -12,7 +12,6 @@ use super::progress::QueueProgress;
 use super::{Candidate, QueueSelection, SelectRequest, Selection, Selector};
 use crate::group::consume::read::{self, ReadError, StoredMessage};
 use crate::group::consume::reservation::QueueReservations;
-use crate::state::MAX_IN_FLIGHT;
 use crate::state::delivery::{MessageGroups, NO_MESSAGE_GROUP, message_group_hash};
 use crate::state::keys::ProgressKey;
 
@@ -129,7 +128,7 @@ impl<'a> Scan<'a> {
             single,
             messages_left: request.batch,
             bytes_left: request.max_bytes,
-            in_flight_left: MAX_IN_FLIGHT.saturating_sub(deliveries.total()),
+            in_flight_left: deliveries.share_left(request.resolved.group.key()),
             budgets: std::array::from_fn(|_| ScanBudget::full(shared.log.frame_limit())),
             left_out: None,
             selection,
