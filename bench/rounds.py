@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import application
@@ -82,7 +83,8 @@ class Rounds:
 
     def start(self, this_turn: ExitStack, turn: Turn) -> Cluster:
         stack, directory = this_turn.enter_context(workspace(self.arguments, turn.system))
-        cluster = systems.START[turn.system](systems.Site(stack, directory, self.installed[turn.system], self.arguments.mqbench, turn.broker_groups))
+        site = systems.Site(stack, directory, self.installed[turn.system], self.arguments.mqbench, turn.broker_groups)
+        cluster = systems.START[turn.system](replace(site, heap_max="4g") if turn.client == "fleet" else site)
         if turn.client in application.DRIVERS:
             assert cluster.create_topic
             cluster.create_topic(application.TOPIC)

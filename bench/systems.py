@@ -64,6 +64,8 @@ class Site:
     broker_groups: int
     # KEY=VALUE for RaftMQ's brokers.
     settings: tuple[str, ...] = ()
+    # The heap that a RocketMQ broker may grow to.
+    heap_max: str = "1g"
 
     def start(self, name: str, command: Command, env: dict[str, str] | None = None) -> Child:
         return Child(self.stack, command, self.directory / f"{name}.log", env=env)
@@ -262,7 +264,7 @@ def rocketmq(site: Site, durability: dict[str, object], *, with_proxy: bool = Fa
     }) for i in NODES]
     for name_server in name_servers:
         name_server.await_log("boot success")
-    brokers = [start(f"broker{i}", ["-Xms1g", "-Xmx1g", "-XX:MaxDirectMemorySize=1g"], "broker.BrokerStartup", {
+    brokers = [start(f"broker{i}", ["-Xms1g", f"-Xmx{site.heap_max}", "-XX:MaxDirectMemorySize=1g"], "broker.BrokerStartup", {
         "brokerName": "broker-a",
         "brokerIP1": HOST,
         "brokerIP2": HOST,

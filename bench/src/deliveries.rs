@@ -119,6 +119,7 @@ pub async fn end_to_end(
 }
 
 /// Like [`end_to_end`], but each message is delivered to `groups` consumer groups.
+#[doc(hidden)]
 pub async fn fan_out(
     sender: Arc<impl Sender>,
     bodies: &Bodies,

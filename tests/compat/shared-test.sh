@@ -23,7 +23,7 @@ run() {
 
 install_clients
 timers=$(stable_timers)
-up
+up --port-base auto
 for client in "${clients[@]}"; do
   quota set --topic "compat-$client-failover" --messages 200
   quota set --topic "compat-$client-fifo" --messages 20
