@@ -33,6 +33,9 @@ const STARTING_MAX: usize = 32;
 /// The default of the official clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const FILL_IN_FLIGHT: u32 = 256;
+const FILL_PAUSE: Duration = Duration::from_millis(200);
+/// Shorter than any measured body. RocketMQ delivers these messages to a new group, which ignores them.
+const FILL_BODY: &[u8] = b"fill";
 
 /// A line of the standard input.
 #[derive(Debug, Parser)]
@@ -78,7 +81,9 @@ impl Fleet {
     }
 
     fn received(&self, group: u32, body: &[u8]) {
-        if let Some(deliveries) = self.deliveries.read().get((group / self.topics) as usize) {
+        if body != FILL_BODY
+            && let Some(deliveries) = self.deliveries.read().get((group / self.topics) as usize)
+        {
             deliveries.received(body);
             deliveries.acked();
         }
@@ -163,9 +168,22 @@ pub(crate) async fn serve(options: &Options) -> Result<()> {
     execute(options, &fleet, producer).await
 }
 
+/// Repeats a send that is rejected, as by a busy RocketMQ.
+struct Filler<S>(Arc<S>);
+
+impl<S: Sender> Sender for Filler<S> {
+    async fn send(&self, number: u64, _: Bytes) -> Result<()> {
+        while let Err(error) = self.0.send(number, FILL_BODY.into()).await {
+            eprintln!("repeating a send: {error:#}");
+            sleep(FILL_PAUSE).await;
+        }
+        Ok(())
+    }
+}
+
 async fn fill(options: &Options, sender: &Arc<impl Sender>, broker_groups: u64) -> Result<()> {
     let messages = u64::from(options.fill) * u64::from(options.topics * QUEUES) * broker_groups;
-    load::fill(sender.clone(), &options.bodies(false), messages, FILL_IN_FLIGHT).await
+    load::fill(Arc::new(Filler(sender.clone())), &options.bodies(false), messages, FILL_IN_FLIGHT).await
 }
 
 async fn execute(options: &Options, fleet: &Fleet, sender: Arc<impl Sender>) -> Result<()> {
