@@ -94,6 +94,8 @@ pub struct StateStore {
     state: Arc<dyn State>,
     /// Oldest first; more than two only while one is pinned.
     kept: Mutex<Vec<Retained>>,
+    /// The emptied buffer of the last forgotten checkpoint. Reusing it avoids a page fault per 128 queues.
+    spare_ranges: Mutex<Vec<QueueRange>>,
     pins: Arc<Pins>,
     /// The newest readable record, even from a corrupt checkpoint. The log and vote must not be older.
     newest_recorded: Option<CheckpointInfo>,
@@ -141,7 +143,8 @@ impl StateStore {
             newest.membership = membership(state.as_ref())?.unwrap_or_default();
         }
         let (dir, kept) = (dir.to_path_buf(), Mutex::new(kept));
-        Ok(Self { fs, dir, state, kept, pins: Arc::default(), newest_recorded, corruption })
+        let (spare_ranges, pins) = (Mutex::default(), Arc::default());
+        Ok(Self { fs, dir, state, kept, spare_ranges, pins, newest_recorded, corruption })
     }
 
     /// Returns the last entry of the newest checkpoint in `dir`, if any, without opening it. Log recovery
@@ -320,11 +323,11 @@ impl StateStore {
         let mut kept = self.kept.lock();
         kept.push(new);
         let excess = kept.len().saturating_sub(KEPT);
-        let mut at = 0;
-        kept.retain(|checkpoint| {
-            at += 1;
-            at > excess || self.pins.is_pinned(checkpoint.newest.applied.index)
-        });
+        let obsolete = kept.extract_if(..excess, |old| !self.pins.is_pinned(old.newest.applied.index));
+        for FileList { mut queues, .. } in obsolete.filter_map(|old| Arc::into_inner(old.list)) {
+            queues.clear();
+            *self.spare_ranges.lock() = queues;
+        }
         kept.iter().map(|kept| Arc::clone(&kept.list)).collect()
     }
 
@@ -385,11 +388,14 @@ impl PendingCheckpoint {
         queues: impl Into<Option<&'a QueueTable>>,
     ) -> Result<(), StoreError> {
         let Self { newest, membership, path, queues: captured } = self;
-        let ranges = captured.0.map(|table| table.captured_ranges()).unwrap_or_default();
+        let mut ranges = std::mem::take(&mut *store.spare_ranges.lock());
+        if let Some(table) = captured.0 {
+            table.copy_captured_ranges(&mut ranges);
+        }
         let (queues, fs, tmp) = (queues.into(), store.fs.as_ref(), with_tmp(&path));
         let known = store.kept.lock().last().map(|kept| Arc::clone(&kept.list));
         let list = FileList::from_dir(fs, &tmp.join(STATE), ranges, known.as_deref())?;
-        write_file(fs, &tmp.join(FILES), OpenMode::CreateNew, &list.encode(newest.applied))?;
+        list.write(fs, &tmp.join(FILES), newest.applied)?;
         fs.sync_dir(&tmp)?;
         queues.map_or(Ok(()), QueueTable::sync)?;
         fs.rename(&tmp, &path)?;

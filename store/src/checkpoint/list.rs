@@ -16,6 +16,8 @@
 //! queues that never held a message are omitted.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io::IoSlice;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -29,6 +31,7 @@ use crate::{EntryId, QueueOffset, StoreError};
 const MAGIC: &[u8; 4] = b"MQCL";
 const VERSION: u16 = 1;
 const READ_BYTES: usize = 1 << 20;
+const WRITE_BYTES: usize = 60 << 10;
 /// Number of files verified in parallel.
 const READERS: usize = 4;
 
@@ -82,7 +85,30 @@ impl FileList {
     }
 
     pub fn encode(&self, applied: EntryId) -> Vec<u8> {
-        let mut bytes = Vec::from(MAGIC);
+        let mut bytes = Vec::new();
+        let Ok(()) = self.encode_chunks::<Infallible>(applied, |chunk| {
+            bytes.extend_from_slice(chunk);
+            Ok(())
+        });
+        bytes
+    }
+
+    /// Creates and syncs the file at `path`.
+    pub fn write(&self, fs: &dyn FileSystem, path: &Path, applied: EntryId) -> Result<(), StoreError> {
+        let (file, mut at) = (fs.open(path, OpenMode::CreateNew)?, 0);
+        self.encode_chunks(applied, |chunk| {
+            file.write_at(&[IoSlice::new(chunk)], at).map(|()| at += chunk.len() as u64)
+        })?;
+        file.sync_all()
+    }
+
+    /// Reuses one small buffer: the page faults of a buffer for all queues would cost more than the encoding.
+    fn encode_chunks<E>(
+        &self,
+        applied: EntryId,
+        mut emit: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let (mut bytes, mut crc) = (Vec::from(MAGIC), 0);
         bytes.extend(VERSION.to_le_bytes());
         bytes.extend(0_u16.to_le_bytes());
         bytes.extend(applied.term.0.to_le_bytes());
@@ -95,16 +121,20 @@ impl FileList {
             bytes.extend(len.to_le_bytes());
             bytes.extend(crc.to_le_bytes());
         }
-        bytes.reserve(self.queues.len() * size_of::<QueueRange>() + size_of::<u32>());
         for QueueRange { id, min, next } in &self.queues {
+            if bytes.len() >= WRITE_BYTES {
+                crc = crc32c::crc32c_append(crc, &bytes);
+                emit(&bytes)?;
+                bytes.clear();
+            }
             for number in [id.topic_id, id.incarnation, id.queue] {
                 bytes.extend(number.to_le_bytes());
             }
             bytes.extend(min.0.to_le_bytes());
             bytes.extend(next.0.to_le_bytes());
         }
-        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        bytes
+        bytes.extend(crc32c::crc32c_append(crc, &bytes).to_le_bytes());
+        emit(&bytes)
     }
 
     pub fn decode(path: &Path, bytes: &[u8], applied: EntryId) -> Result<Self, StoreError> {
@@ -234,6 +264,19 @@ mod tests {
             open.write_all_at(&block[77..78], 77).expect("written");
         }
         list.check(&crate::OsFileSystem, dir.path()).expect("restored");
+    }
+
+    #[test]
+    fn list_of_many_chunks_is_written_whole() {
+        let range =
+            |topic| QueueRange { id: QueueId::new(topic, 1, 0), min: QueueOffset(1), next: QueueOffset(2) };
+        let list = FileList { files: Vec::new(), queues: (0..80_000).map(range).collect() };
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (path, applied) = (dir.path().join("files"), EntryId::new(2, 7));
+        list.write(&crate::OsFileSystem, &path, applied).expect("written");
+        let bytes = std::fs::read(&path).expect("read");
+        assert!(bytes == list.encode(applied));
+        assert!(FileList::decode(&path, &bytes, applied).expect("intact") == list);
     }
 
     #[test]

@@ -238,9 +238,9 @@ impl QueueTable {
         }
     }
 
-    /// Returns the last captured range of every queue that ever held a message, sorted by id.
-    pub(crate) fn captured_ranges(&self) -> Vec<QueueRange> {
-        self.0.captured.lock().iter().map(|(&id, &(min, next))| QueueRange { id, min, next }).collect()
+    /// Appends the last captured range of every queue that ever held a message, sorted by id.
+    pub(crate) fn copy_captured_ranges(&self, ranges: &mut Vec<QueueRange>) {
+        ranges.extend(self.0.captured.lock().iter().map(|(&id, &(min, next))| QueueRange { id, min, next }));
     }
 
     /// Buffers the unit at offset `at` until [`QueueTable::publish`]. Must be called on the apply thread.
