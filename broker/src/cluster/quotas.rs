@@ -128,5 +128,8 @@ pub(crate) async fn store(
     let response = servers.try_request(deadline, send).await.map_err(|reason| {
         Error::new(ErrorCode::HaNotAvailable, format!("the quota may not have been changed: {reason}"))
     })?;
-    check(response.result.unwrap_or_default()).map(drop)
+    let result = response.result.unwrap_or_default();
+    let was_missing = quota.is_none() && !result.changed;
+    check(result)?;
+    if was_missing { Err(Error::new(ErrorCode::NotFound, format!("{subject} has no quota"))) } else { Ok(()) }
 }

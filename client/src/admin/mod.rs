@@ -140,7 +140,7 @@ impl Admin {
         let servers = self.core.name_servers();
         if servers.is_empty() {
             return Err(AdminError::Invalid(
-                "this operation requires a name server address; `mqbroker dev` has no name server".to_owned(),
+                "this operation requires a name server address, and none is set (`mqbroker dev` has no name server)".to_owned(),
             ));
         }
         Ok(servers)

@@ -175,6 +175,7 @@ fn quota_limits_a_user(cluster: &Cluster, admin: &Browser) {
     admin.expect(400, "POST /quota/delete kind=user&name=tenant");
     admin.expect(303, "POST /quota/delete kind=user&name=tenant&confirm=1");
     assert!(admin.expect(200, "/quotas").contains("No quotas"));
+    assert!(admin.expect(404, "POST /quota/delete kind=user&name=tenant&confirm=1").contains("has no quota"));
 }
 
 fn changes_are_guarded(cluster: &Cluster, admin: &Browser) {

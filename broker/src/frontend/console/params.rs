@@ -64,7 +64,7 @@ impl Params {
 
     pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
         let text = self.text(name);
-        let invalid = |_| invalid(name, "a whole number of at least 0", text);
+        let invalid = |_| invalid(name, "a whole number without a sign", text);
         Some(text).filter(|text| !text.is_empty()).map(|text| text.parse().map_err(invalid)).transpose()
     }
 
