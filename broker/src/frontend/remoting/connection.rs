@@ -11,7 +11,7 @@ use mq_auth::Caller;
 use mq_node::listener::{self, RemotingConnection};
 use mq_protocol::names;
 use mq_remoting::server::{self, Link};
-use mq_remoting::{Frame, request};
+use mq_remoting::{Frame, request, response};
 use parking_lot::Mutex;
 
 use super::members::{heartbeat, locks};
@@ -65,7 +65,8 @@ pub(super) async fn serve(frontend: Arc<RemotingFrontend>, port: Arc<Port>, acce
         locks: locks::Attempts::default(),
         has_warned: AtomicBool::new(false),
     };
-    let (mut order, mut repeats) = (Order::default(), Repeats::default());
+    let retries = Arc::clone(&connection.template.frontend.commit_retries);
+    let (mut order, mut repeats) = (Order::default(), Repeats::new(retries));
     tokio::select! {
         biased;
         () = server::serve(stream, &connection.link, &stop, |request| connection.start(request, &mut order, &mut repeats)) => {}
@@ -115,8 +116,10 @@ impl Connection {
             }
         };
         let effect = repeats.begin(&request);
-        if matches!(effect, Effect::Repeat) {
-            self.record(code, Some(&Frame::ok()), started);
+        if matches!(effect, Effect::Repeat | Effect::ExcessRetry) {
+            let outcome =
+                if matches!(effect, Effect::Repeat) { response::SUCCESS } else { response::SYSTEM_BUSY };
+            self.record(code, Some(&Frame::error(outcome, "")), started);
             return Box::pin(std::future::ready(None));
         }
         let mut call = self.call(request);
@@ -178,7 +181,7 @@ impl Connection {
 
     /// Counts a failed send whose client cannot learn of that.
     fn count_lost_send(&self, code: i32, is_one_way: bool, response: Option<&Frame>) {
-        let has_failed = response.is_none_or(|response| response.code != mq_remoting::response::SUCCESS);
+        let has_failed = response.is_none_or(|response| response.code != response::SUCCESS);
         if is_one_way && has_failed && matches!(spec(code).handler, Handler::Send) {
             self.template.service().metrics.one_way_send_failed();
         }

@@ -35,6 +35,7 @@ use mq_node::listener::RemotingHandler;
 use mq_remoting::server::Budget;
 use mq_remoting::{Frame, codec};
 use parking_lot::RwLock;
+use tokio::sync::Semaphore;
 
 use self::call::Call;
 use self::failure::{Failure, Result};
@@ -59,6 +60,7 @@ pub(crate) struct RemotingFrontend {
     budget: Arc<Budget>,
     /// The bytes of pulled and popped messages that are not written yet, by consumer group.
     unread: Arc<Shares>,
+    commit_retries: Arc<Semaphore>,
     ports: RwLock<Vec<Arc<Port>>>,
     started: Instant,
 }
@@ -72,6 +74,7 @@ impl RemotingFrontend {
             admin: Arc::clone(admin),
             budget,
             unread,
+            commit_retries: Arc::new(Semaphore::new(repeats::RETRIES_MAX)),
             ports: RwLock::default(),
             started: Instant::now(),
         })
