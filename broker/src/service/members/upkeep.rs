@@ -2,8 +2,7 @@
 //! their mistakes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
@@ -11,7 +10,6 @@ use mq_node::health::Task;
 use mq_protocol::cluster::ConsumerProblem;
 use mq_runtime::ticks;
 use mq_store::Term;
-use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -21,11 +19,11 @@ use crate::group::BrokerGroup;
 use crate::group::members::contacts::{MemberId, Presence};
 use crate::model::{BrokerError, PushCommand, PushRequest, Recipient};
 use crate::service::BrokerService;
-use crate::state::members::Members;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Clients rebalance every 20 s without a notice.
-const REBALANCE_INTERVAL: Duration = Duration::from_secs(25);
+/// The changes that a new leader announces again. Notices to all groups would make every client rebalance during the
+/// failover, and clients find any other change in their own rebalance, within 20 s.
+const RECENT_CHANGES: u64 = 128;
 /// Lease time between two scans of all members.
 const SILENCE_SCAN_MS: u64 = 5_000;
 const CONCURRENT_NOTIFICATIONS: usize = 64;
@@ -38,42 +36,17 @@ const DIAGNOSES_PER_LINE: u64 = 120;
 /// Runs whenever this node leads `broker`, until `stop` is cancelled.
 pub(crate) async fn run(service: Arc<BrokerService>, broker: Arc<BrokerGroup>, stop: CancellationToken) {
     let mut leadership = broker.leadership();
-    let announced = Mutex::new(Mark::default());
     let terms = async {
         while let Ok(term) = leadership.wait_for(|now| now.me && now.ready).await.map(|now| now.term) {
             tokio::select! {
-                () = notify_members(&service, &broker, &announced) => {}
+                () = notify_members(&service, &broker) => {}
                 () = remove_members(&service, &broker, term) => {}
                 () = log_problems(&service, &broker) => {}
                 _ = leadership.wait_for(|now| !now.me || !now.ready || now.term != term) => {}
             }
         }
     };
-    stop.run_until_cancelled(async {
-        tokio::select! {
-            () = terms => {}
-            never = mark_announced(&broker, &announced) => match never {},
-        }
-    })
-    .await;
-}
-
-/// A revision of the members. It means nothing once a snapshot has replaced them.
-#[derive(Default)]
-struct Mark(Weak<RwLock<Members>>, u64);
-
-/// Keeps the revision up to which all members have noticed the changes, at the latest in a periodic rebalance.
-async fn mark_announced(broker: &BrokerGroup, announced: &Mutex<Mark>) -> Infallible {
-    loop {
-        let members = broker.open().map(|open| Arc::clone(&open.view.shared().members));
-        let mark = members.map(|members| Mark(Arc::downgrade(&members), members.read().revision()));
-        let mut leadership = broker.leadership();
-        let has_leader = leadership.borrow_and_update().leader.is_some();
-        sleep(REBALANCE_INTERVAL).await;
-        if let Some(mark) = mark.ok().filter(|_| has_leader && leadership.has_changed().is_ok_and(|it| !it)) {
-            *announced.lock() = mark;
-        }
-    }
+    stop.run_until_cancelled(terms).await;
 }
 
 /// Follows the applied state instead of the requests, so that a change whose request timed out is announced too. The
@@ -81,11 +54,9 @@ async fn mark_announced(broker: &BrokerGroup, announced: &Mutex<Mark>) -> Infall
 ///
 /// Every notice is repeated once: a starting consumer is spared the first, and an ordered one may have asked for a lock
 /// before the previous holder released it.
-async fn notify_members(service: &BrokerService, broker: &BrokerGroup, announced: &Mutex<Mark>) {
-    let mut revision = broker.open().map_or(0, |open| {
-        let Mark(members, revision) = &*announced.lock();
-        if members.ptr_eq(&Arc::downgrade(&open.view.shared().members)) { *revision } else { 0 }
-    });
+async fn notify_members(service: &BrokerService, broker: &BrokerGroup) {
+    let latest = broker.open().map_or(0, |open| open.view.shared().members.read().revision());
+    let mut revision = latest.saturating_sub(RECENT_CHANGES);
     let mut repeats: Vec<(Instant, String)> = Vec::new();
     loop {
         let mut groups = BTreeSet::new();

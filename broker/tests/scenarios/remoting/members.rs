@@ -203,6 +203,35 @@ async fn consumers_that_start_together_are_notified_once_they_have_rebalanced() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn new_leader_announces_only_the_recent_changes() {
+    let cluster = Cluster::new(3).await;
+    let earlier = Vec::from_iter((0..8).map(|number| format!("earlier-{number}")));
+    let recent = Vec::from_iter((0..128).map(|number| format!("recent-{number}")));
+    let member = |group: &String| with(consumer_of(&["t"]), "groupName", &**group);
+    let broadcasting = |group| with(member(group), "messageModel", "BROADCASTING");
+    let consumers = Vec::from_iter(earlier.iter().chain(&recent).map(broadcasting));
+    let mut first = cluster.connect(0).await;
+    for count in 1..=consumers.len() / earlier.len() {
+        ok(&mut first, heartbeat("a", &consumers[..count * earlier.len()])).await;
+    }
+    // This ends the first leader's notices, before the second connection exists.
+    make_leader(&cluster.configs, &cluster.brokers, 1).await;
+    let mut second = cluster.connect(2).await;
+    ok(&mut second, heartbeat("a", &consumers)).await;
+    ok(&mut second, list(&recent[0])).await;
+    make_leader(&cluster.configs, &cluster.brokers, 2).await;
+    let mut missing = recent.clone();
+    while !missing.is_empty() {
+        let notice =
+            second.server_request(request::NOTIFY_CONSUMER_IDS_CHANGED).await.expect("a notification");
+        let group = notice.text("consumerGroup").expect("a group");
+        assert!(group.starts_with("recent-"), "{group}");
+        missing.retain(|other| other != group);
+    }
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_topic_has_no_lag_while_the_group_runs() {
     let cluster = Cluster::new(3).await;
     put_topic(&cluster.configs[0], "u", MessageType::Normal).await;
