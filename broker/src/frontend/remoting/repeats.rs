@@ -38,7 +38,7 @@ pub(super) struct Repeats {
 pub(super) enum Effect {
     None,
     Repeat,
-    /// A retry beyond [`RETRIES_MAX`]. The client sends it again.
+    /// A retry beyond [`RETRIES_MAX`], which is dropped. The client repeats it for as long as it has the queue.
     ExcessRetry,
     Waits(Arc<Position>),
     Stores {
