@@ -112,7 +112,10 @@ def shared(name: str, title: str, fleet: Fleet, systems: tuple[str, ...] = ("raf
 COMPANY = shared("10000", "10,000 topics and groups", Fleet(10_000, 10_000, 2000), ("raftmq", "rocketmq-shipped"))
 SHARED = [
     *shared("1000", "1,000 topics and groups", Fleet(1000, 1000, 200), ("raftmq", "rocketmq-shipped")),
-    *COMPANY,
+    *COMPANY[:-1],
+    replace(COMPANY[0], name="shared-10000-control", title="10,000 topics and groups: one application on a second, empty cluster", systems=("raftmq",),
+            workload="control"),
+    COMPANY[-1],
     replace(COMPANY[0], name="shared-10000-failover", title="10,000 topics and groups: the leader is killed", systems=("raftmq",),
             workload="failover", options={"rate": 200}, metric="max_ms"),
     *shared("grpc", "10,000 topics and gRPC groups", Fleet(10_000, 10_000, 2000, "grpc"), rate=200),

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import application
@@ -72,7 +73,7 @@ class Rounds:
         """Give every turn a new cluster, because a fleet leaves its topics and groups behind."""
         for number, turn in in_rounds(suite, self.arguments.rounds):
             with ExitStack() as stack:
-                applications = shared.Applications(stack, self.start(stack, turn), self.arguments.jvm_warm_up)
+                applications = shared.Applications(stack, partial(self.start, turn=turn), self.arguments.jvm_warm_up)
                 self.measure(applications.cluster, turn, number, applications.measure)
             after_turn()
 

@@ -1,7 +1,7 @@
 """Measures a cluster that a fleet of consumers shares with one more application."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -32,12 +32,12 @@ def lowest_priority(pid: int) -> Iterator[None]:
 class Applications:
     """Starts the fleet and the other application when a case first needs them."""
 
-    def __init__(self, stack: ExitStack, cluster: Cluster, jvm_warm_up: float) -> None:
-        self.stack, self.cluster, self.jvm_warm_up = stack, cluster, jvm_warm_up
+    def __init__(self, stack: ExitStack, start: Callable[[ExitStack], Cluster], jvm_warm_up: float) -> None:
+        self.stack, self.start, self.cluster, self.jvm_warm_up = stack, start, start(stack), jvm_warm_up
         self.running: dict[Fleet, Cluster] = {}
         self.pids: dict[Fleet, int] = {}
         self.idle_cores = 0.0
-        self.terms = [term for _, term in cluster.leaders()]
+        self.terms = [term for _, term in self.cluster.leaders()]
 
     def driven_by(self, fleet: Fleet, settle_s: float) -> Cluster:
         if fleet not in self.running:
@@ -65,6 +65,11 @@ class Applications:
             # The fleet stands for other machines, which would not take the servers' CPUs.
             with lowest_priority(self.pids[case.fleet]):
                 sample = measure(self.driven_by(other, 0), send, warm_up_s, duration_s)
+        elif case.workload == "control":
+            with ExitStack() as stack:
+                empty = Applications(stack, self.start, self.jvm_warm_up).driven_by(other, SETTLE_S)
+                with lowest_priority(self.pids[case.fleet]):
+                    sample = measure(empty, send, warm_up_s, duration_s)
         elif case.workload == "idle":
             sample = measure(fleet, replace(case, workload="poll"), warm_up_s, duration_s)
             self.idle_cores = sample["broker_cpu_s"] / sample["seconds"]
