@@ -34,6 +34,7 @@ limits! {
     WaitingReceives = "waiting_receives", "raise limits.waiting_receives_max";
     UnreadBytes = "unread_bytes", "restart the consumers that do not read, or raise limits.unread_bytes_max";
     ConnectionRequests = "connection_requests", "spread that client's consumers over several instance names";
+    CommitRetries = "commit_retries", "if it outlasts a failover, add CPUs or a broker group";
     Deliveries = "deliveries", "find out why that group's consumers do not acknowledge";
     Clients = "clients", "raise limits.clients_max";
     CreatedGroups = "created_groups", "delete unused consumer groups, or create new ones with `mqadmin group create`";

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use mq_node::health::Limit;
 use mq_remoting::{Frame, request, response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -83,7 +84,10 @@ impl Repeats {
         } else if known.is_stored.load(Ordering::Relaxed) {
             Effect::Repeat
         } else {
-            Arc::clone(&self.retries).try_acquire_owned().map(Some).map_or(Effect::ExcessRetry, stores)
+            Arc::clone(&self.retries).try_acquire_owned().map(Some).map(stores).unwrap_or_else(|_| {
+                Limit::CommitRetries.reached("dropped an idle consumer's repeated commit");
+                Effect::ExcessRetry
+            })
         }
     }
 
