@@ -108,7 +108,16 @@ final class Case {
     }
 
     SendResult send(Message message) throws Exception {
+        loadRoute(message.getTopic());
         return sent(producer().send(message));
+    }
+
+    /** A send whose route lookup times out on the client's own lock would use the queues of TBW102 instead. */
+    private void loadRoute(String topic) throws Exception {
+        var client = MQClientManager.getInstance().getOrCreateMQClientInstance(producer());
+        for (int n = 0; n < 10 && client.getAnExistTopicRouteData(topic) == null && !cluster.queues(topic).isEmpty(); n++) {
+            client.updateTopicRouteInfoFromNameServer(topic);
+        }
     }
 
     /** Sends to the topic's queues in turn, starting with the first, and returns the bodies. */
