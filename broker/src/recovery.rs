@@ -22,7 +22,7 @@ const CONSEQUENCES: &str = "Lost sends are never delivered, messages whose acks 
 /// # Errors
 /// See [`ForceRecover::run`].
 pub fn force_recover(config: &Config, names: &[String], confirmed: bool) -> Result<(), Box<dyn Error>> {
-    let (groups, make_apply) = (select_groups(&config.to_full(), names)?, make_apply());
+    let (groups, make_apply) = (select_groups(&config.to_full(), names)?, make_apply(Backend::Rocks));
     let (data, tls) = (&config.data, &config.node_tls);
     ForceRecover { data, tls, groups, make_apply, consequences: CONSEQUENCES, confirmed }.run()?;
     warn_of_client_offsets("the time printed above");
@@ -71,6 +71,6 @@ pub(crate) fn select_groups(
 }
 
 /// Opens a group's state outside a running broker.
-pub(crate) fn make_apply() -> MakeApply {
-    Arc::new(|deps| Ok(Box::new(state::open(deps, (Backend::Rocks, QueueConfig::default()))?.0)))
+pub(crate) fn make_apply(backend: Backend) -> MakeApply {
+    Arc::new(move |deps| Ok(Box::new(state::open(deps, (backend, QueueConfig::default()))?.0)))
 }

@@ -6,10 +6,11 @@ use std::path::Path;
 use mq_protocol::cluster::{Setting, SettingsCommand};
 use mq_protocol::command;
 use mq_raft::backup::{Detach, Restore};
-use mq_store::State;
 use mq_store::item::EncodedItem;
+use mq_store::{Backend, State};
 use prost::Message as _;
 
+use crate::Deps;
 use crate::config::{BrokerConfig, Config};
 use crate::recovery::{make_apply, select_groups, warn_of_client_offsets};
 use crate::state::FAMILIES;
@@ -23,13 +24,28 @@ const RETENTION_PERIOD: &str = "retention.file_reserved_s";
 /// # Errors
 /// See [`Restore::run`].
 pub fn restore(config: &Config, from: &Path, names: &[String]) -> Result<(), Box<dyn Error>> {
-    let config = &config.to_full();
-    let (data, groups, make_apply) = (&config.data, select_groups(config, names)?, make_apply());
-    // Only the membership has addresses, and it is replaced.
-    let detach: Detach<'_> = &|state, _| reset_shorter_retention(state, config);
-    Restore { from, data, groups, name_server: false, families: FAMILIES, make_apply, detach }.run()?;
+    prepare(&config.to_full(), from, names, Backend::Rocks, |restore| restore.run())?;
     warn_of_client_offsets("the time that `mqadmin backup --verify` prints");
     Ok(())
+}
+
+/// Like [`restore`], for all groups of a broker that runs with `deps`.
+#[doc(hidden)]
+pub fn restore_with(config: &BrokerConfig, from: &Path, deps: Deps) -> Result<(), Box<dyn Error>> {
+    prepare(config, from, &[], deps.backend, |restore| restore.run_on(deps.fs, deps.backend))
+}
+
+fn prepare(
+    config: &BrokerConfig,
+    from: &Path,
+    names: &[String],
+    backend: Backend,
+    run: impl FnOnce(Restore<'_>) -> Result<(), Box<dyn Error>>,
+) -> Result<(), Box<dyn Error>> {
+    let (data, groups, make_apply) = (&config.data, select_groups(config, names)?, make_apply(backend));
+    // Only the membership has addresses, and it is replaced.
+    let detach: Detach<'_> = &|state, _| reset_shorter_retention(state, config);
+    run(Restore { from, data, groups, name_server: false, families: FAMILIES, make_apply, detach })
 }
 
 /// A period that was set at run time overrides the file, and would delete the messages of an old backup right after the start.

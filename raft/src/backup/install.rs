@@ -37,7 +37,7 @@ impl Installed {
         fs: &Arc<dyn FileSystem>,
         (file, group): (&Path, &BackupGroup),
         config: &GroupConfig,
-        families: &'static [&'static str],
+        (families, backend): (&'static [&'static str], Backend),
     ) -> Result<Self, Box<dyn Error>> {
         let (files, empty) = create(fs, &config.dir, group)?;
         let mut stager = Stager { reader: Reader::open(file.to_owned())?, group, reported: Instant::now() };
@@ -50,7 +50,7 @@ impl Installed {
         staging.install(&empty, files.vote())?;
         drop(empty);
         let log = open_log(&files, config)?;
-        let store = StateStore::open(Arc::clone(fs), &config.dir.join("state"), families, Backend::Rocks)?;
+        let store = StateStore::open(Arc::clone(fs), &config.dir.join("state"), families, backend)?;
         let installed = Self { log, store, last: staging.manifest().snapshot };
         installed.verify(staging.manifest(), group, families)?;
         Ok(installed)

@@ -14,7 +14,7 @@ use mq_protocol::backup::{self, MANIFEST, MANIFEST_BYTES_MAX};
 use mq_protocol::cluster::{BackupGroup, BackupManifest};
 use mq_runtime::random::Random;
 use mq_store::fs::{OpenMode, create_dir_durably, write_file};
-use mq_store::{DataLock, EncodedItem, FileSystem, OsFileSystem, State, StoreError};
+use mq_store::{Backend, DataLock, EncodedItem, FileSystem, OsFileSystem, State, StoreError};
 
 use super::install::Installed;
 use super::records;
@@ -61,19 +61,27 @@ impl Restore<'_> {
     /// # Errors
     /// Fails if the data directory is in use or not empty, or if the backup is incomplete, corrupt, too new or lacks a group.
     pub fn run(self) -> Result {
-        let fs: Arc<dyn FileSystem> = Arc::new(OsFileSystem);
+        if self.data.exists() {
+            check_owner(self.data)?;
+        }
+        self.run_on(Arc::new(OsFileSystem), Backend::Rocks)
+    }
+
+    /// Like [`Self::run`], for a data directory on `fs`. `backend` must be that of `make_apply`.
+    #[doc(hidden)]
+    pub fn run_on(self, fs: Arc<dyn FileSystem>, backend: Backend) -> Result {
         let manifest = read_manifest(self.from)?;
         let sources: Vec<_> =
             self.groups.iter().map(|config| self.source(&manifest, config)).collect::<Result<_>>()?;
         create_dir_durably(&*fs, self.data)?;
-        check_owner(self.data)?;
         let _lock = DataLock::acquire_for_restore(&*fs, self.data).map_err(|error| match error {
             StoreError::Locked { .. } => format!("{error}; stop the node first"),
             error => error.to_string(),
         })?;
         self.begin(&*fs)?;
         let restored = self.groups.iter().zip(&sources).try_for_each(|(config, (file, group))| {
-            self.restore(&fs, (file, group), config).map_err(|error| format!("{}: {error}", config.group))
+            self.restore((&fs, backend), (file, group), config)
+                .map_err(|error| format!("{}: {error}", config.group))
         });
         let cleaned = if restored.is_ok() { Ok(()) } else { self.remove_groups(&*fs) };
         let unmarked = cleaned.and_then(|()| fs.remove_file(&self.data.join(DataLock::RESTORING)));
@@ -160,7 +168,7 @@ impl Restore<'_> {
 
     fn restore(
         &self,
-        fs: &Arc<dyn FileSystem>,
+        (fs, backend): (&Arc<dyn FileSystem>, Backend),
         source: (&Path, &BackupGroup),
         config: &GroupConfig,
     ) -> Result {
@@ -169,7 +177,7 @@ impl Restore<'_> {
         if self.name_server {
             std::fs::set_permissions(&config.dir, Permissions::from_mode(0o700))?;
         }
-        let installed = Installed::install(fs, source, config, self.families)?;
+        let installed = Installed::install(fs, source, config, (self.families, backend))?;
         let commands = (self.detach)(&*installed.state(), group.feature_level)?;
         installed.close(&commands)?;
         let uuid =
