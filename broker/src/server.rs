@@ -135,7 +135,7 @@ impl Broker {
         // The copy of the users must not use up the headroom.
         let plain_fs = Arc::clone(&deps.fs);
         deps.fs = Arc::new(HeadroomFs { inner: deps.fs, headroom: Arc::clone(&headroom) });
-        let disk = Arc::new(DiskMonitor::new(config.disk.refuse_percent, headroom));
+        let disk = Arc::new(DiskMonitor::on(Arc::clone(&plain_fs), config.disk.refuse_percent, headroom));
         disk.measure(&config.data);
         disk.warn_if_too_small(config.log.segment_size * config.data_groups().count() as u64);
         let run = Arc::clone(&disk).run(config.data.clone(), tasks.token());

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mq_raft::{CapacityCheck, CapacityExceeded, RaftGroup};
+use mq_store::FileSystem;
+use mq_store::fs::Space;
 use tokio_util::sync::CancellationToken;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,12 +50,11 @@ impl DiskSpace {
     }
 
     /// Measures free space, keeping the previous value on error.
-    fn measure(&self, data: &Path) {
-        let Ok(stats) = rustix::fs::statvfs(data) else { return };
-        self.size.store(stats.f_blocks.saturating_mul(stats.f_frsize), Ordering::Relaxed);
-        let used_blocks = stats.f_blocks.saturating_sub(stats.f_bfree);
-        self.used.store(used_blocks.saturating_mul(stats.f_frsize), Ordering::Relaxed);
-        let (available, limit) = (stats.f_bavail.saturating_mul(stats.f_frsize), self.free_bytes_min);
+    fn measure(&self, fs: &dyn FileSystem, data: &Path) {
+        let Ok(Space { size, used, available }) = fs.space(data) else { return };
+        self.size.store(size, Ordering::Relaxed);
+        self.used.store(used, Ordering::Relaxed);
+        let limit = self.free_bytes_min;
         match (self.available.swap(available, Ordering::Relaxed) < limit, available < limit) {
             (false, true) => tracing::error!(available, limit, "disk nearly full: rejecting writes"),
             (true, false) => tracing::info!(available, limit, "disk space recovered: accepting writes"),
@@ -63,12 +64,18 @@ impl DiskSpace {
 
     /// Measures periodically on a blocking thread until stopped. A leader that is low on space transfers
     /// leadership.
-    pub async fn watch(self: Arc<Self>, raft: RaftGroup, data: PathBuf, stop: CancellationToken) {
+    pub async fn watch(
+        self: Arc<Self>,
+        raft: RaftGroup,
+        fs: Arc<dyn FileSystem>,
+        data: PathBuf,
+        stop: CancellationToken,
+    ) {
         let poll = async {
             let mut last_healthy = Instant::now();
             loop {
-                let (space, data) = (Arc::clone(&self), data.clone());
-                drop(tokio::task::spawn_blocking(move || space.measure(&data)).await);
+                let (space, fs, data) = (Arc::clone(&self), Arc::clone(&fs), data.clone());
+                drop(tokio::task::spawn_blocking(move || space.measure(&*fs, &data)).await);
                 if self.propose().is_ok() || !raft.leadership().borrow().me {
                     last_healthy = Instant::now();
                 } else if last_healthy.elapsed() > TRANSFER_INTERVAL {

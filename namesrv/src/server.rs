@@ -174,7 +174,8 @@ impl NameServer {
         tasks.spawn("sweep", OnError::Log, sweep::run(node.clone(), tasks.token()));
         tasks.spawn("TLS files", OnError::Log, node.tls.clone().keep_reloading(tasks.token()));
         node.raft.set_capacity_check(space.clone());
-        tasks.spawn("disk", OnError::Log, space.watch(node.raft.clone(), config.data.clone(), tasks.token()));
+        let watch = space.watch(node.raft.clone(), deps.fs, config.data.clone(), tasks.token());
+        tasks.spawn("disk", OnError::Log, watch);
         let api_address = bound.address();
         let api = api::serve(bound, &node, config, connections);
         Ok(Self { node, transport, api, api_address, tasks, shutdown, _lock: lock })

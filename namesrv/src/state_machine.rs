@@ -180,7 +180,7 @@ impl NameApply {
     }
 
     fn checkpoint_when_due(&mut self) -> Result<(), ApplyError> {
-        if self.policy.due_in(self.files.dir()) { self.checkpoint() } else { Ok(()) }
+        if self.policy.due_in(&self.files) { self.checkpoint() } else { Ok(()) }
     }
 }
 

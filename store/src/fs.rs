@@ -33,6 +33,26 @@ pub use recording::{Event, Journal, Op, RecordingFs};
 #[doc(hidden)]
 pub type BulkSync = Box<dyn Fn() -> Result<()> + Send + Sync>;
 
+/// The size of a file system and its use, in bytes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    pub size: u64,
+    pub used: u64,
+    /// Excludes the blocks that are reserved for root.
+    pub available: u64,
+}
+
+impl Space {
+    fn measure(path: &Path) -> std::io::Result<Self> {
+        let stats = rustix::fs::statvfs(path)?;
+        let [size, used, available] =
+            [stats.f_blocks, stats.f_blocks.saturating_sub(stats.f_bfree), stats.f_bavail]
+                .map(|blocks| blocks.saturating_mul(stats.f_frsize));
+        Ok(Self { size, used, available })
+    }
+}
+
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
@@ -138,6 +158,12 @@ pub trait FileSystem: Send + Sync + Debug {
         None
     }
 
+    /// Measures the file system that contains `path`.
+    #[doc(hidden)]
+    fn space(&self, path: &Path) -> std::io::Result<Space> {
+        Space::measure(path)
+    }
+
     /// Returns whether a file or directory of that name exists.
     fn exists(&self, path: &Path) -> Result<bool>;
 
@@ -181,7 +207,7 @@ pub fn write_file(fs: &dyn FileSystem, path: &Path, mode: OpenMode, bytes: &[u8]
     write_file_with(fs, path, mode, |file| file.write_at(&[IoSlice::new(bytes)], 0))
 }
 
-fn write_file_with<T>(
+pub(crate) fn write_file_with<T>(
     fs: &dyn FileSystem,
     path: &Path,
     mode: OpenMode,

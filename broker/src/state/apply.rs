@@ -354,7 +354,7 @@ impl BrokerApply {
 
     fn checkpoint_when_due(&mut self) -> Result<(), ApplyError> {
         let Checkpoints { policy, running } = &self.checkpoints;
-        if running.as_ref().is_none_or(JoinHandle::is_finished) && policy.due_in(self.files.dir()) {
+        if running.as_ref().is_none_or(JoinHandle::is_finished) && policy.due_in(&self.files) {
             self.join_checkpoint()?;
             self.begin_checkpoint()?;
         }

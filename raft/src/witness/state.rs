@@ -89,7 +89,7 @@ impl Apply for WitnessState {
     }
 
     fn idle(&mut self) -> Result<(), ApplyError> {
-        if self.policy.due_in(self.deps.files.dir()) {
+        if self.policy.due_in(&self.deps.files) {
             self.policy.begun();
             self.stop()?;
         }

@@ -95,11 +95,12 @@ impl FileList {
 
     /// Creates and syncs the file at `path`.
     pub fn write(&self, fs: &dyn FileSystem, path: &Path, applied: EntryId) -> Result<(), StoreError> {
-        let (file, mut at) = (fs.open(path, OpenMode::CreateNew)?, 0);
-        self.encode_chunks(applied, |chunk| {
-            file.write_at(&[IoSlice::new(chunk)], at).map(|()| at += chunk.len() as u64)
-        })?;
-        file.sync_all()
+        let mut at = 0;
+        crate::fs::write_file_with(fs, path, OpenMode::CreateNew, |file| {
+            self.encode_chunks(applied, |chunk| {
+                file.write_at(&[IoSlice::new(chunk)], at).map(|()| at += chunk.len() as u64)
+            })
+        })
     }
 
     /// Reuses one small buffer: the page faults of a buffer for all queues would cost more than the encoding.

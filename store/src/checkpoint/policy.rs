@@ -43,15 +43,13 @@ impl CheckpointPolicy {
         self.applied += bytes;
     }
 
-    /// Like [`Self::due`], but false while the file system of `dir` is full: a failed checkpoint is fatal, and the log
+    /// Like [`Self::due`], but false while the group's file system is full: a failed checkpoint is fatal, and the log
     /// has every change anyway.
     #[doc(hidden)]
     #[must_use]
-    pub fn due_in(&self, dir: &std::path::Path) -> bool {
-        let is_full = |stats: rustix::fs::StatVfs| {
-            stats.f_blocks > 0 && stats.f_bavail.saturating_mul(stats.f_frsize) < FREE_BYTES_MIN
-        };
-        self.due() && !rustix::fs::statvfs(dir).is_ok_and(is_full)
+    pub fn due_in(&self, files: &crate::GroupFiles) -> bool {
+        let is_full = |space: crate::fs::Space| space.size > 0 && space.available < FREE_BYTES_MIN;
+        self.due() && !files.fs().space(files.dir()).is_ok_and(is_full)
     }
 
     /// Returns whether a checkpoint is due.

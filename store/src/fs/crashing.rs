@@ -14,7 +14,7 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::disk::{Disk, Node};
-use super::{File, FileSystem, HeldLock, OpenMode};
+use super::{File, FileSystem, HeldLock, OpenMode, Space};
 use crate::StoreError;
 use crate::error::Result;
 
@@ -74,6 +74,7 @@ impl CrashingFs {
 
     fn next_process(&self, state: &mut State) -> Self {
         state.generation += 1;
+        state.disk.close_all();
         state.failure = None;
         state.interceptor = None;
         state.release();
@@ -87,6 +88,12 @@ impl CrashingFs {
         let mut state = self.state.lock();
         state.disk.power_cut(seed);
         self.next_process(&mut state)
+    }
+
+    /// Limits the bytes of all files, so that writes beyond it fail with `ENOSPC`.
+    #[doc(hidden)]
+    pub fn set_capacity(&self, bytes: u64) {
+        self.state.lock().disk.capacity = Some(bytes);
     }
 
     /// Sets the interceptor of the current process.
@@ -243,7 +250,8 @@ impl FileSystem for CrashingFs {
                 self.change("open", path, |disk| disk.create_file(path))?
             }
         };
-        Ok(Arc::new(CrashingFile { fs: self.clone(), path: path.to_path_buf(), inode }))
+        let _handle = self.state.lock().disk.open(inode);
+        Ok(Arc::new(CrashingFile { fs: self.clone(), path: path.to_path_buf(), inode, _handle }))
     }
 
     fn create_dir_all(&self, path: &Path) -> Result<()> {
@@ -282,6 +290,13 @@ impl FileSystem for CrashingFs {
 
     fn sync_dir(&self, path: &Path) -> Result<()> {
         self.change("directory fsync", path, |disk| disk.sync_dir(path))
+    }
+
+    fn space(&self, path: &Path) -> io::Result<Space> {
+        let disk = &mut self.state.lock().disk;
+        let Some(size) = disk.capacity else { return Space::measure(path) };
+        let used = disk.reclaim();
+        Ok(Space { size, used, available: size.saturating_sub(used) })
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {
@@ -372,6 +387,7 @@ struct CrashingFile {
     fs: CrashingFs,
     path: PathBuf,
     inode: usize,
+    _handle: Arc<()>,
 }
 
 impl File for CrashingFile {
@@ -381,6 +397,7 @@ impl File for CrashingFile {
             .write_bad(self.inode, offset, offset + len)
             .map_err(|e| StoreError::io("pwritev", &self.path, e))?;
         self.fs.change("pwritev", &self.path, |disk| {
+            disk.allocate(self.inode, offset + len)?;
             let mut at = offset;
             for part in parts {
                 disk.write(self.inode, part, at);
@@ -416,6 +433,7 @@ impl File for CrashingFile {
 
     fn set_len(&self, len: u64) -> Result<()> {
         self.fs.change("ftruncate", &self.path, |disk| {
+            disk.allocate(self.inode, len)?;
             disk.set_len(self.inode, len);
             Ok(())
         })
@@ -558,5 +576,20 @@ mod tests {
         assert!(file.write_at(&[IoSlice::new(b"new")], 0).is_ok());
         fs.fail(Failure::ForEver(0));
         assert!(file.sync_data().is_err() && file.sync_data().is_err());
+    }
+
+    #[test]
+    fn a_deleted_file_takes_space_until_it_is_closed_and_can_return_until_that_is_synced() {
+        let (fs, [old, new]) = (CrashingFs::new(), ["/old", "/new"].map(Path::new));
+        fs.set_capacity(100);
+        crate::fs::replace_file(&fs, old, &[7; 60]).expect("fits");
+        let write = || crate::fs::write_file(&fs, new, OpenMode::Create, &[1; 60]);
+        let open = fs.open(old, OpenMode::Read).expect("opens");
+        fs.remove_file(old).expect("removes");
+        assert!(write().is_err_and(|error| error.is_no_space()));
+        drop(open);
+        write().expect("fits");
+        assert_eq!(fs.space(new).expect("measures"), Space { size: 100, used: 60, available: 40 });
+        assert_eq!((0..20).find_map(|seed| fs.fork().power_cut(seed).len(old).ok()), Some(60));
     }
 }

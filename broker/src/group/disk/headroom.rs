@@ -137,6 +137,10 @@ impl FileSystem for HeadroomFs {
         self.inner.bulk_sync(dir)
     }
 
+    fn space(&self, path: &Path) -> std::io::Result<mq_store::fs::Space> {
+        self.inner.space(path)
+    }
+
     fn exists(&self, path: &Path) -> Result<bool> {
         self.inner.exists(path)
     }

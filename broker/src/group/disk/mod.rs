@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use mq_raft::{CapacityCheck, CapacityExceeded};
 use mq_runtime::ticks;
+use mq_store::fs::Space;
+use mq_store::{FileSystem, OsFileSystem};
 use tokio_util::sync::CancellationToken;
 
 use self::headroom::Headroom;
@@ -35,6 +37,7 @@ pub struct DiskMonitor {
     /// Free bytes, including the headroom.
     available: AtomicU64,
     headroom: Arc<Headroom>,
+    pub(crate) fs: Arc<dyn FileSystem>,
 }
 
 #[doc(hidden)]
@@ -44,8 +47,12 @@ pub type DiskRoom = DiskMonitor;
 impl DiskMonitor {
     /// Creates a monitor that rejects sends at `refuse_percent`. The disk counts as empty until measured.
     pub fn new(refuse_percent: u64, headroom: Arc<Headroom>) -> Self {
+        Self::on(Arc::new(OsFileSystem), refuse_percent, headroom)
+    }
+
+    pub(crate) fn on(fs: Arc<dyn FileSystem>, refuse_percent: u64, headroom: Arc<Headroom>) -> Self {
         let (used_percent, available) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
-        Self { refuse_percent, used_percent, size: AtomicU64::new(0), available, headroom }
+        Self { refuse_percent, used_percent, size: AtomicU64::new(0), available, headroom, fs }
     }
 
     /// Returns the free space below which all proposals are rejected.
@@ -140,7 +147,7 @@ impl DiskMonitor {
     /// Measures disk usage, and reserves or releases the headroom. On error, keeps the previous values.
     #[doc(hidden)]
     pub fn measure(&self, data: &Path) {
-        let (used, mut available, size) = match disk_usage(data) {
+        let (used, mut available, size) = match self.fs.space(data).map(disk_usage) {
             Ok(usage) => usage,
             Err(error) => {
                 return tracing::warn!(path = %data.display(), %error, "failed to measure disk usage");
@@ -257,12 +264,9 @@ impl QuorumCapacity {
 }
 
 /// Returns the used percentage as `df` reports it (of the usable space, rounded up), the free and the usable bytes.
-fn disk_usage(data: &Path) -> std::io::Result<(u64, u64, u64)> {
-    let stats = rustix::fs::statvfs(data)?;
-    let used = stats.f_blocks.saturating_sub(stats.f_bfree);
-    let available = stats.f_bavail.saturating_mul(stats.f_frsize);
-    let usable = used.saturating_add(stats.f_bavail);
-    Ok((percent(used, usable), available, usable.saturating_mul(stats.f_frsize)))
+fn disk_usage(Space { used, available, .. }: Space) -> (u64, u64, u64) {
+    let usable = used.saturating_add(available);
+    (percent(used, usable), available, usable)
 }
 
 fn percent(used: u64, usable: u64) -> u64 {
@@ -320,7 +324,7 @@ mod tests {
     #[test]
     fn measures_a_real_file_system() {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let (used, available, _) = disk_usage(dir.path()).expect("statvfs");
+        let (used, available, _) = disk_usage(OsFileSystem.space(dir.path()).expect("statvfs"));
         assert!((1..=100).contains(&used) && available > 0, "{used} {available}");
         let headroom = Arc::new(Headroom::new(dir.path(), 1 << 20));
         let monitor = DiskMonitor::new(99, Arc::clone(&headroom));

@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
-use mq_store::{LogOffset, QueueId};
+use mq_store::{FileSystem, LogOffset, QueueId};
 
 use super::AdminService;
 use super::progress::unit_at;
@@ -46,21 +47,27 @@ impl AdminService {
     /// Measures this node's storage for `group`.
     pub(crate) async fn storage(&self, group: &BrokerGroup, deadline: Instant) -> Result<Storage> {
         let (shared, data) = (group.open()?.view.shared(), self.broker.config.data.clone());
-        let measuring = tokio::task::spawn_blocking(move || measure(&shared, &data, deadline));
+        let fs = Arc::clone(&group.disk.fs);
+        let measuring = tokio::task::spawn_blocking(move || measure(&shared, &*fs, &data, deadline));
         Ok(measuring.await.map_err(BrokerError::from)??)
     }
 }
 
 /// Blocks on disk I/O.
-fn measure(shared: &Shared, data: &Path, deadline: Instant) -> Result<Storage, BrokerError> {
-    let disk = rustix::fs::statvfs(data).map_err(|error| BrokerError::Internal {
+fn measure(
+    shared: &Shared,
+    fs: &dyn FileSystem,
+    data: &Path,
+    deadline: Instant,
+) -> Result<Storage, BrokerError> {
+    let disk = fs.space(data).map_err(|error| BrokerError::Internal {
         detail: format!("failed to measure the file system of {}: {error}", data.display()),
     })?;
     let oldest =
         oldest_message(shared, deadline)?.map(|offset| shared.records.read(offset)).transpose()?.flatten();
     Ok(Storage {
-        disk_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
-        free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        disk_bytes: disk.size,
+        free_bytes: disk.available,
         oldest_ms: oldest.map(|item| item.store_time),
     })
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::{Arc, Weak};
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
@@ -26,6 +27,8 @@ struct Inode {
     sectors: BTreeMap<usize, Vec<[u8; SECTOR]>>,
     /// The lengths since then.
     lengths: Vec<usize>,
+    /// Alive while the file is open.
+    handle: Weak<()>,
 }
 
 /// An unsynced directory change.
@@ -49,11 +52,14 @@ pub(super) struct Disk {
     inodes: Vec<Inode>,
     /// The root is first. Unlinked directories are never reused.
     directories: Vec<Dir>,
+    pub capacity: Option<u64>,
+    /// An upper bound of the used bytes.
+    allocated: u64,
 }
 
 impl Default for Disk {
     fn default() -> Self {
-        Self { inodes: Vec::new(), directories: vec![Dir::default()] }
+        Self { inodes: Vec::new(), directories: vec![Dir::default()], capacity: None, allocated: 0 }
     }
 }
 
@@ -144,6 +150,64 @@ impl Disk {
         }
     }
 
+    pub(super) fn open(&mut self, inode: usize) -> Arc<()> {
+        let handle = self.inodes[inode].handle.upgrade().unwrap_or_default();
+        self.inodes[inode].handle = Arc::downgrade(&handle);
+        handle
+    }
+
+    pub(super) fn close_all(&mut self) {
+        self.inodes.iter_mut().for_each(|inode| inode.handle = Weak::new());
+    }
+
+    /// Fails if extending the file to `len` would exceed the capacity.
+    pub(super) fn allocate(&mut self, inode: usize, len: u64) -> io::Result<()> {
+        let (growth, capacity) = (len.saturating_sub(self.len(inode)), self.capacity.unwrap_or(u64::MAX));
+        if growth > 0 && self.allocated + growth > capacity && self.reclaim() + growth > capacity {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.allocated += growth;
+        Ok(())
+    }
+
+    /// Returns the bytes of the files that have a name or are open, and frees those that no power cut can bring back.
+    pub(super) fn reclaim(&mut self) -> u64 {
+        let (named, recoverable) = (self.reachable(false), self.reachable(true));
+        self.allocated = 0;
+        for (number, inode) in self.inodes.iter_mut().enumerate() {
+            if named[number] || inode.handle.strong_count() > 0 {
+                self.allocated += inode.live.len() as u64;
+            } else if !recoverable[number] {
+                *inode = Inode::default();
+            }
+        }
+        self.allocated
+    }
+
+    /// Returns for each inode whether it has a name, or with `after_power_cut` whether it can have one.
+    fn reachable(&self, after_power_cut: bool) -> Vec<bool> {
+        let (mut files, mut visited) = (vec![false; self.inodes.len()], vec![false; self.directories.len()]);
+        let mut pending = vec![Node::Dir(0)];
+        while let Some(node) = pending.pop() {
+            match node {
+                Node::File(inode) => files[inode] = true,
+                Node::Dir(number) if !std::mem::replace(&mut visited[number], true) => {
+                    let Dir { live, durable, changes } = &self.directories[number];
+                    pending.extend(live.values());
+                    if after_power_cut {
+                        pending.extend(durable.values());
+                        pending.extend(changes.iter().filter_map(|change| match change {
+                            NameChange::Set(_, node) | NameChange::Move(_, _, node) => Some(node),
+                            NameChange::Remove(_) => None,
+                        }));
+                    }
+                }
+                Node::Dir(_) => {}
+            }
+        }
+        files
+    }
+
     pub(super) fn find(&self, path: &Path) -> Option<Node> {
         let Some((directory, name)) = split(path) else { return Some(Node::Dir(0)) };
         self.directory(directory).ok()?.live.get(name).copied()
@@ -220,6 +284,7 @@ impl Disk {
             _ => self.create_file(to)?,
         };
         self.set_len(inode, 0);
+        self.allocate(inode, bytes.len() as u64)?;
         self.write(inode, &bytes, 0);
         Ok(())
     }
