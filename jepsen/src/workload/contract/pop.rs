@@ -35,6 +35,23 @@ fn any_pop(c: &mut Actor, batch: usize) -> Frame {
 
 /// Sends one pop. An empty response that was disturbed may hide deliveries, and abandons the case.
 async fn pop(c: &mut Actor, request: &Frame) -> Step<Vec<Seen>> {
+    Ok(pop_with_rest(c, request).await?.0)
+}
+
+/// Pops until a response has messages or leaves the cursor in place. A slow commit of skipped messages can use up a
+/// whole poll. `rest` is the number of messages after the cursor.
+async fn pop_past_skipped(c: &mut Actor, request: &Frame, rest: &mut u64) -> Step<Vec<Seen>> {
+    loop {
+        let (messages, left) = pop_with_rest(c, request).await?;
+        let has_advanced = left < std::mem::replace(rest, left);
+        if !messages.is_empty() || !has_advanced {
+            return Ok(messages);
+        }
+    }
+}
+
+/// Like [`pop`], and also returns the number of messages after the cursor.
+async fn pop_with_rest(c: &mut Actor, request: &Frame) -> Step<(Vec<Seen>, u64)> {
     c.pauses_after = None;
     let (before, began) = (c.conditions().await, Instant::now());
     let empty = [response::POLLING_TIMEOUT, response::POLLING_FULL];
@@ -46,7 +63,7 @@ async fn pop(c: &mut Actor, request: &Frame) -> Step<Vec<Seen>> {
     }
     let messages = Seen::from_remoting(&response.body, c.dialect).map_err(unreadable)?;
     c.verify(&messages)?;
-    Ok(messages)
+    Ok((messages, response.number("restNum")?))
 }
 
 async fn ack(c: &mut Actor, handle: &str) -> Step<Frame> {
@@ -90,13 +107,14 @@ pub(super) async fn pops(c: &mut Actor) -> Step {
         false,
     )?;
     let mut expected = c.append(queue, 8).await?;
+    let mut rest = expected.len() as u64;
     expected.retain(|mid| (filter.selects)(&c.sent(mid)));
     while !expected.is_empty() && !c.remoting(Retry::Safe, watch.clone(), &[]).await?.flag("hasMsg") {
         c.wait("a notification").await?;
     }
     let mut messages = Vec::new();
     while messages.len() < expected.len() {
-        let popped = pop(c, &request).await?;
+        let popped = pop_past_skipped(c, &request, &mut rest).await?;
         require!(
             (1..=batch).contains(&popped.len()),
             "wrong-result",
@@ -115,7 +133,7 @@ pub(super) async fn pops(c: &mut Actor) -> Step {
                     Err(Stop::Rejected(response::NO_MESSAGE, reason)) => return Err(Stop::Abandoned(reason)),
                     result => result?,
                 };
-                let again = pop(c, &request).await?;
+                let again = pop_past_skipped(c, &request, &mut rest).await?;
                 let attempts = Vec::from_iter(again.iter().map(|seen| (seen.mid(), seen.attempt)));
                 same("redelivery", attempts, vec![(seen.mid(), 2)])?;
                 rejected("an ack of an earlier delivery", any_ack(c, &seen).await, &[response::NO_MESSAGE])?;
