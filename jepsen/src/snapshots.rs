@@ -11,7 +11,7 @@ use mq_runtime::clock::SystemClock;
 use crate::cluster::{Cluster, Observer};
 use crate::history::queues;
 use crate::rpc::{Outgoing, Session, Target};
-use crate::setup;
+use crate::{body, setup};
 
 /// Longest main phase that, with all extensions, ends before the daily deletion.
 pub const TIME_LIMIT_MAX: Duration = Duration::from_secs(3 * 3_600);
@@ -43,9 +43,10 @@ pub async fn purge_log_start(cluster: &Cluster, observer: &Observer) -> anyhow::
         // Segments are deleted only behind two checkpoints, and an idle group takes none, so small messages follow.
         let body_bytes = if round < MESSAGES { BODY_BYTES } else { 1 };
         for group in 0..target.broker_groups.len() {
+            let mid = format!("filler-{group}-{round}");
             let message = Outgoing {
                 broker_group_of: Some(queues::number(group, 0)),
-                ..Outgoing::new(&format!("filler-{group}-{round}"), vec![0; body_bytes])
+                ..Outgoing::new(&mid, body::encode(&mid, body_bytes))
             };
             while let Err(error) = session.send(&message).await {
                 ensure!(Instant::now() < end, "cannot fill the first segment: {error:?}");

@@ -34,6 +34,7 @@ const NAMES: &[&str] = &[
     "untyped",
     "membership",
     "action",
+    "checkpoint",
     // The workloads that check responses as they arrive.
     "attempt",
     "corrupt",

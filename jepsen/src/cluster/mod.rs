@@ -301,6 +301,18 @@ impl Cluster {
         Ok(process)
     }
 
+    /// Sends a signal to running nodes and waits for them to exit without an error.
+    pub(crate) async fn stop(&self, nodes: &[&str], signal: Signal) -> anyhow::Result<()> {
+        for node in nodes {
+            ensure!(self.signal(node, signal), "{node} is not running");
+        }
+        for node in nodes {
+            let code = self.wait_for_exit_code(node).await?.unwrap_or(0);
+            ensure!(code == 0, "{node} exited with {code} during its shutdown");
+        }
+        Ok(())
+    }
+
     /// Waits for a killed node to exit.
     pub async fn wait_for_exit(&self, node: &str) -> anyhow::Result<()> {
         self.wait_for_exit_code(node).await.map(drop)
@@ -390,6 +402,11 @@ impl Cluster {
     /// Like [`Self::start`], with further options of the deploy script.
     pub(crate) async fn start_with(&self, node: &str, options: &[&str]) -> anyhow::Result<()> {
         self.count_start(node);
+        self.start_uncounted(node, options).await
+    }
+
+    /// Like [`Self::start_with`], for a start that every run makes and that is therefore no rare state.
+    pub(crate) async fn start_uncounted(&self, node: &str, options: &[&str]) -> anyhow::Result<()> {
         self.script(&Vec::from_iter(
             ["start", node, "--wait", "0"].iter().chain(options).map(ToString::to_string),
         ))

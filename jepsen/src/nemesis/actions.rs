@@ -140,20 +140,9 @@ impl Nemesis {
     ) -> anyhow::Result<()> {
         nodes.shuffle(random);
         for node in nodes {
-            self.stop(&[node], Signal::TERM).await?;
+            self.cluster.stop(&[node], Signal::TERM).await?;
             self.cluster.start_with(node, options).await?;
             self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await?;
-        }
-        Ok(())
-    }
-
-    async fn stop(&self, nodes: &[&str], signal: Signal) -> anyhow::Result<()> {
-        for node in nodes {
-            ensure!(self.cluster.signal(node, signal), "{node} is not running");
-        }
-        for node in nodes {
-            let code = self.cluster.wait_for_exit_code(node).await?.unwrap_or(0);
-            ensure!(code == 0, "{node} exited with {code} during its shutdown");
         }
         Ok(())
     }
@@ -162,7 +151,7 @@ impl Nemesis {
         // Most runs have two turns, and the nodes have more state to lose in the second.
         let prefix = ["b", "", "n", ""][turn % 4];
         let nodes = Vec::from_iter(self.cluster.nodes().filter(|node| node.starts_with(prefix)));
-        self.stop(&nodes, Signal::TERM).await?;
+        self.cluster.stop(&nodes, Signal::TERM).await?;
         self.restart(&nodes).await?;
         self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
     }
@@ -199,7 +188,7 @@ impl Nemesis {
 
     async fn outage(&self, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
         let nodes = self.cluster.machine(self.cluster.voters().choose(random).context("no member")?);
-        self.stop(&nodes, Signal::TERM).await?;
+        self.cluster.stop(&nodes, Signal::TERM).await?;
         tokio::time::sleep(OUTAGE).await;
         self.restart(&nodes).await?;
         tokio::time::sleep(Duration::from_millis(random.random_range(0..500))).await;
@@ -214,7 +203,7 @@ impl Nemesis {
     async fn minority(&self, random: &mut ChaCha8Rng) -> anyhow::Result<()> {
         let survivors = self.cluster.machine(self.cluster.voters().choose(random).context("no member")?);
         let nodes = Vec::from_iter(self.cluster.nodes().filter(|node| !survivors.contains(node)));
-        self.stop(&nodes, Signal::TERM).await?;
+        self.cluster.stop(&nodes, Signal::TERM).await?;
         tokio::time::sleep(OUTAGE).await;
         self.restart(&nodes).await?;
         self.observer.wait_until_caught_up(RECOVERY_TIMEOUT).await
@@ -260,7 +249,7 @@ impl Nemesis {
             switch.isolate(Machines::site(survivors[0])?)?;
         }
         tokio::time::sleep(LOST).await;
-        self.stop(&nodes, Signal::KILL).await?;
+        self.cluster.stop(&nodes, Signal::KILL).await?;
         switch.heal_all()?;
         tokio::time::sleep(SETTLE).await;
         for node in nodes.iter().filter(|node| action == Action::Restore || !survivors.contains(node)) {

@@ -174,7 +174,7 @@ pub(super) fn check_or(result: Option<&AdminResult>, code: v2::Code) -> Result<(
     if result.is_some_and(|result| result.code == code as i32) { Ok(()) } else { check(result) }
 }
 
-pub(super) fn parse_record(record: &QueueRecord) -> PulledRecord {
+pub(crate) fn parse_record(record: &QueueRecord) -> PulledRecord {
     let (mid, intact) = body::parse(&record.body);
     // The id in the record must match the id in the body.
     let intact = intact && record.message_id == mid;

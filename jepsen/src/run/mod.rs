@@ -1,5 +1,5 @@
 //! Runs a test in phases: start, main (load and faults), heal, recovery, final (drain, then operations that
-//! must succeed), check.
+//! must succeed, then reading the stored state back), check.
 
 mod extras;
 
@@ -30,6 +30,7 @@ use crate::rpc::wire::Wire;
 use crate::rpc::{admin, remoting};
 pub use crate::workload::Workload;
 use crate::workload::driver::{Context, Driver};
+use crate::workload::stored;
 use crate::{snapshots, speed, verdict};
 
 /// Start of the note on a rare state.
@@ -224,12 +225,14 @@ impl Phases<'_> {
         context.phase("main");
         let until = Instant::now() + settings.time_limit;
         drivers.iter_mut().for_each(|(driver, load)| driver.start(load));
+        let reader = stored::PurgeReader::start(context);
         let injected = nemesis.run(&AtomicBool::new(false), until).await;
         tokio::time::sleep_until(until.into()).await;
         let injected = match injected {
             Ok(()) => self.extend_main_phase(&nemesis).await,
             failed => failed,
         };
+        let injected = injected.and(reader.stop().await);
         context.phase("heal");
         cluster.timeline.expect_faults(false);
         let stopped: anyhow::Result<()> =
@@ -269,6 +272,7 @@ impl Phases<'_> {
             driver.finish(load).await?;
         }
         self.compare_members().await?;
+        stored::read_back(context).await;
         context.phase("end");
         Ok(())
     }

@@ -14,6 +14,7 @@ pub mod queue;
 mod received;
 mod retain;
 mod scanned;
+pub(crate) mod stored;
 mod streak;
 mod stream;
 mod topic;

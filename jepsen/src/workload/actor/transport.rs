@@ -148,7 +148,9 @@ impl Actor {
     async fn grpc_once(&mut self, call: &Call) -> Result<Vec<Bytes>, RequestError> {
         let cluster = &self.context.cluster;
         let (port, connector, (_, address)) = match call.method.split_once('/') {
-            Some(("Registry" | "Kv", _)) => (2, &cluster.connectors.admin, &cluster.names[self.name_server]),
+            Some(("Registry" | "Kv" | "AclAdmin", _)) => {
+                (2, &cluster.connectors.admin, &cluster.names[self.name_server])
+            }
             Some((service, _)) if service.ends_with("Admin") => {
                 (1, &cluster.connectors.admin, &cluster.brokers[self.node])
             }
