@@ -232,7 +232,6 @@ impl Phases<'_> {
             Ok(()) => self.extend_main_phase(&nemesis).await,
             failed => failed,
         };
-        let injected = injected.and(reader.stop().await);
         context.phase("heal");
         cluster.timeline.expect_faults(false);
         let stopped: anyhow::Result<()> =
@@ -240,13 +239,17 @@ impl Phases<'_> {
         // A fault can fail because a node has crashed, but it may also have left nodes stopped.
         injected.inspect_err(|_| nemesis.record_exits(false))?;
         nemesis.heal().await.and(stopped)?;
-        let finished = self.finish(drivers).await;
+        let finished = self.finish(drivers, reader).await;
         nemesis.record_exits(true);
         finished
     }
 
     /// Waits for the recovery and runs the final reads and probes.
-    async fn finish(&self, drivers: &mut [(Box<dyn Driver>, &Context)]) -> anyhow::Result<()> {
+    async fn finish(
+        &self,
+        drivers: &mut [(Box<dyn Driver>, &Context)],
+        reader: stored::PurgeReader,
+    ) -> anyhow::Result<()> {
         let (context, observer) = (self.context, &self.context.observer);
         context.phase("recovery");
         let began = Instant::now();
@@ -271,6 +274,7 @@ impl Phases<'_> {
         for (driver, load) in scanning {
             driver.finish(load).await?;
         }
+        reader.stop().await?;
         self.compare_members().await?;
         stored::read_back(context).await;
         context.phase("end");

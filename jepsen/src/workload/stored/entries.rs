@@ -1,9 +1,10 @@
 //! Reads the retained entries of all queues. It pulls, because a subscription would hold back the cleaning of a disk.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mq_protocol::cluster::{
     ListTopicsRequest, ListTopicsResponse, PutSubscriptionGroupRequest, QueueInfo, ReadQueueRequest,
@@ -23,17 +24,21 @@ const PURGE_WINDOW: u64 = 250;
 const BATCH: u64 = 256;
 /// The shortest pause between two readings during a run.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
+/// The most entries per second that are read during a run, on average.
+const PURGE_RATE: u64 = 500;
+/// A part of the error for an entry whose record is gone.
+const PURGED_RECORD: &str = "refers to a purged part of the log";
 
 /// Reads all broker groups, and returns the number of entries.
 pub(super) async fn read_all(c: &mut Actor) -> Step<u64> {
-    let mut reader = Reader { c, is_under_load: false, count: 0 };
+    let mut reader = Reader { c, is_under_load: false, created: &mut BTreeSet::new(), count: 0 };
     for at in 0..reader.c.context.cluster.broker_groups.len() {
         reader.broker_group(at).await?;
     }
     Ok(reader.count)
 }
 
-/// Reads a broker group during the main phase, whenever the start of its log has risen.
+/// Keeps reading each broker group from its first purge on. A pointer to a purged record can enter its queue at any time.
 pub(crate) struct PurgeReader {
     context: Arc<Context>,
     task: JoinSet<()>,
@@ -61,25 +66,24 @@ impl PurgeReader {
 /// Adds the entries that it reads to `count`. Returns only after an anomaly.
 async fn read_after_purges(context: Arc<Context>, count: Arc<AtomicU64>) {
     let groups = &context.cluster.broker_groups[..context.cluster.lasting_groups()];
-    let (mut starts, mut pause) = (vec![None; groups.len()], Duration::ZERO);
+    let (mut first_starts, mut created) = (vec![None; groups.len()], BTreeSet::new());
     loop {
-        tokio::time::sleep(pause).await;
-        let began = Instant::now();
+        let mut pause = PURGE_INTERVAL;
         for leader in context.observer.broker_leaders().await {
             let Some(at) = groups.iter().position(|group| *group == leader.group.group) else { continue };
-            let start = leader.group.log_start;
-            if starts[at].replace(start).is_none_or(|earlier| start <= earlier) {
+            if leader.group.log_start <= *first_starts[at].get_or_insert(leader.group.log_start) {
                 continue;
             }
             let mut c = Actor::new(&context, "jepsen-purge-reader");
-            let mut reader = Reader { c: &mut c, is_under_load: true, count: 0 };
+            let mut reader = Reader { c: &mut c, is_under_load: true, created: &mut created, count: 0 };
             let result = reader.broker_group(at).await;
             count.fetch_add(reader.count, Ordering::Relaxed);
+            pause += Duration::from_millis(reader.count * 1_000 / PURGE_RATE);
             if let Err(violation @ Stop::Violation(..)) = c.unless_rewound().and(result) {
                 return c.report(&violation);
             }
         }
-        pause = began.elapsed().clamp(PURGE_INTERVAL, 10 * PURGE_INTERVAL);
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -111,6 +115,8 @@ struct Reader<'a> {
     c: &'a mut Actor,
     /// Whether workloads and faults are running, so that topics can change.
     is_under_load: bool,
+    /// The broker groups and namespaces in which the consumer group exists.
+    created: &'a mut BTreeSet<(usize, String)>,
     count: u64,
 }
 
@@ -128,8 +134,8 @@ impl Reader<'_> {
                 for queue in &topic.queue_info {
                     for offsets in windows(queue, window) {
                         match self.queue(topic, queue.queue, offsets).await {
-                            // The topic was deleted or closed.
-                            Err(Stop::Rejected(..)) if self.is_under_load => {}
+                            // The topic was deleted or closed, or a restore has removed the consumer group.
+                            Err(Stop::Rejected(..)) if self.is_under_load => self.created.clear(),
                             result => result?,
                         }
                     }
@@ -140,6 +146,9 @@ impl Reader<'_> {
     }
 
     async fn create_group(&mut self) -> Step {
+        if !self.created.insert((self.c.at, self.c.namespace.clone())) {
+            return Ok(());
+        }
         let (group, namespace, name) = self.c.names(&self.c.group);
         let broadcast_enabled = Some(true);
         let request =
@@ -220,11 +229,18 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads without a consumer group.
+    /// Reads without a consumer group. Returns nothing if one of the records is gone.
     async fn read(&mut self, queue: u32, from: u64, batch: u64) -> Step<Vec<Entry>> {
         let ((group, namespace, topic), max) = (self.c.names(&self.c.topic), batch as u32);
         let request = ReadQueueRequest { group, namespace, topic, queue, from, max, ..Default::default() };
-        let response: ReadQueueResponse = self.c.rpc("BrokerAdmin/ReadQueue", Retry::Safe, request).await?;
+        let response: ReadQueueResponse = loop {
+            match self.c.rpc("BrokerAdmin/ReadQueue", Retry::Unsafe, request.clone()).await {
+                // Retries would last until retention has removed the evidence.
+                Err(Stop::Abandoned(reason)) if reason.contains(PURGED_RECORD) => return Ok(Vec::new()),
+                Err(Stop::Abandoned(reason)) => self.c.wait(reason).await?,
+                response => break response?,
+            }
+        };
         let entries = response.records.iter().map(|record| Entry {
             offset: record.offset,
             has_body: !record.body.is_empty(),
