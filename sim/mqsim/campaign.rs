@@ -1,6 +1,7 @@
 //! Runs many seeds, each in its own process.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::num::{NonZeroU8, NonZeroU64};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use futures::StreamExt as _;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::process::Command;
 
-use crate::{command_hint, print_line, replay_hint};
+use crate::{Target, broker, command_hint, print_line, shrink};
 
 /// Real time after which a run counts as an endless loop.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -17,6 +18,12 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(clap::Args)]
 #[command(group(clap::ArgGroup::new("limit").required(true).multiple(true)))]
 pub struct Options {
+    /// Runs brokers and name servers against the model of their clients, instead of one Raft group.
+    #[arg(long)]
+    broker: bool,
+    /// Reports a failed run whole, instead of dropping steps for up to a minute.
+    #[arg(long, requires = "broker")]
+    no_shrink: bool,
     /// The first of consecutive seeds [default: random]
     #[arg(long, value_name = "SEED")]
     from: Option<u64>,
@@ -49,17 +56,30 @@ pub async fn search(options: &Options) -> ExitCode {
         .take_while(|number| *number == 0 || options.time_limit.is_none_or(|limit| started.elapsed() < limit))
         .map(async |number| {
             let cpu = free_cpus.borrow_mut().pop().expect("one for each job");
-            let outcome = check(first.wrapping_add(number), cpu, options.twice).await;
+            let outcome = check(first.wrapping_add(number), cpu, options).await;
             free_cpus.borrow_mut().push(cpu);
             outcome
         });
     let mut outcomes = futures::stream::iter(seeds).buffer_unordered(jobs);
-    let (mut passed, mut failed) = (0, 0);
+    let (mut passed, mut failed, mut pairs) = (0, 0, BTreeSet::new());
     while (failed == 0 || options.keep_going)
         && let Some(outcome) = outcomes.next().await
     {
         *(if outcome.is_ok() { &mut passed } else { &mut failed }) += 1;
-        print_line(outcome.unwrap_or_else(|report| report).trim_end());
+        let report = outcome.unwrap_or_else(|report| report);
+        let (report, operations) =
+            report.trim_end().split_once("; operations ").unwrap_or((report.trim_end(), ""));
+        let operations = || operations.split(',').map(str::to_owned);
+        pairs.extend(operations().flat_map(|one| operations().map(move |other| [one.clone(), other])));
+        print_line(report);
+    }
+    if options.broker && options.time_limit.is_some() {
+        let names = BTreeSet::from_iter(broker::operation_names());
+        let all = names.iter().flat_map(|one| names.range(*one..).map(move |other| [*one, *other]));
+        let apart = Vec::from_iter(
+            all.filter(|pair| !pairs.contains(&pair.map(str::to_owned))).map(|pair| pair.join("+")),
+        );
+        print_line(&format!("{} pairs of operations never met: {}", apart.len(), apart.join(" ")));
     }
     print_line(&format!(
         "seeds from {first}: {passed} passed, {failed} failed in {} s",
@@ -69,37 +89,46 @@ pub async fn search(options: &Options) -> ExitCode {
 }
 
 /// Returns the report of a seed.
-async fn check(seed: u64, cpu: usize, twice: bool) -> Result<String, String> {
-    let first = run(seed, cpu, None).await?;
-    if twice {
-        let log = run(seed, cpu, Some("--trace")).await.unwrap_or_else(|report| report);
-        let second = &log[log.rfind(&format!("\nseed {seed} ")).map_or(0, |at| at + 1)..];
+async fn check(seed: u64, cpu: usize, options: &Options) -> Result<String, String> {
+    let target = Target { seed, broker: options.broker, steps: None };
+    let first = match run(&target, cpu, None).await {
+        Err(report) if options.broker && !options.no_shrink => {
+            let some = async |steps: &[usize]| {
+                run(&Target { steps: Some(steps.to_vec()), ..target }, cpu, None).await
+            };
+            return Err(shrink::shrink(report, some).await);
+        }
+        outcome => outcome?,
+    };
+    if options.twice {
+        let second = run(&target, cpu, Some("--trace")).await.unwrap_or_else(|report| report);
         if first != second {
+            let broker = if options.broker { " --broker" } else { "" };
             return Err(format!(
                 "seed {seed} is not deterministic:\n  {first}  {second}{}",
-                command_hint(&format!("search --from {seed} --count 1 --twice"))
+                command_hint(&format!("search{broker} --from {seed} --count 1 --twice"))
             ));
         }
     }
     Ok(first)
 }
 
-async fn run(seed: u64, cpu: usize, option: Option<&str>) -> Result<String, String> {
-    let broken = |reason: String| format!("seed {seed} did not finish: {reason}\n{}", replay_hint(seed));
+/// Returns the output of a run from its verdict on.
+async fn run(target: &Target, cpu: usize, option: Option<&str>) -> Result<String, String> {
+    let seed = target.seed;
+    let broken = |reason: String| format!("seed {seed} did not finish: {reason}\n{}", target.replay_hint());
     let mut cpus = CpuSet::new();
     cpus.set(cpu);
     sched_setaffinity(None, &cpus).map_err(|error| broken(format!("failed to select CPU {cpu}: {error}")))?;
     // This path survives a rebuild.
     let mut command = Command::new("/proc/self/exe");
-    command
-        .arg0(std::env::args().next().unwrap_or_default())
-        .args(["run", "--seed", &seed.to_string()])
-        .args(option);
+    command.arg0(std::env::args().next().unwrap_or_default()).args(target.arguments()).args(option);
     let output = tokio::time::timeout(RUN_TIMEOUT, command.kill_on_drop(true).output())
         .await
         .map_err(|_| broken(format!("still running after {RUN_TIMEOUT:?}")))?
         .map_err(|error| broken(error.to_string()))?;
-    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let mut report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    report.drain(..report.rfind(&format!("\nseed {seed} ")).map_or(0, |at| at + 1));
     match output.status.code() {
         Some(0) => Ok(report),
         Some(1) => Err(report),

@@ -1,5 +1,6 @@
-//! `mqsim`: runs a Raft group under random faults, in a deterministic simulation.
+//! `mqsim`: runs a Raft group or a whole cluster under random faults, in a deterministic simulation.
 
+mod broker;
 mod campaign;
 mod clients;
 mod cluster;
@@ -12,6 +13,7 @@ mod operator;
 mod random;
 mod run;
 mod settings;
+mod shrink;
 mod state;
 mod trace;
 
@@ -22,7 +24,7 @@ use clap::Parser;
 use mq_store::seeded;
 use tracing_subscriber::filter::Targets;
 
-/// Runs a Raft group under random faults, in a deterministic simulation.
+/// Runs a Raft group or a whole cluster under random faults, in a deterministic simulation.
 ///
 /// Exit codes: 0 passed, 1 failed, 2 invalid arguments.
 #[derive(Parser)]
@@ -32,12 +34,44 @@ enum Command {
         /// Determines the settings, the faults and the schedule.
         #[arg(long)]
         seed: u64,
+        /// Runs brokers and name servers against the model of their clients, instead of one Raft group.
+        #[arg(long)]
+        broker: bool,
+        /// Runs only the steps with these indexes.
+        #[arg(long, value_name = "INDEXES", value_delimiter = ',', num_args = 0.., requires = "broker")]
+        steps: Option<Vec<usize>>,
         /// Prints the log, optionally with a filter such as `info,mq_raft=debug,disk=debug`. The run stays the same.
         #[arg(long, value_name = "FILTER", num_args = 0..=1, default_missing_value = "info,openraft=off")]
         trace: Option<Targets>,
     },
     /// Runs many seeds, each in its own process.
     Search(campaign::Options),
+}
+
+/// What one run simulates.
+#[derive(Clone)]
+struct Target {
+    seed: u64,
+    broker: bool,
+    steps: Option<Vec<usize>>,
+}
+
+impl Target {
+    fn arguments(&self) -> Vec<String> {
+        let mut arguments = vec!["run".to_owned(), "--seed".to_owned(), self.seed.to_string()];
+        arguments.extend(self.broker.then(|| "--broker".to_owned()));
+        if let Some(steps) = &self.steps {
+            arguments.push("--steps".to_owned());
+            arguments.extend(
+                (!steps.is_empty()).then(|| Vec::from_iter(steps.iter().map(usize::to_string)).join(",")),
+            );
+        }
+        arguments
+    }
+
+    fn replay_hint(&self) -> String {
+        command_hint(&format!("{} --trace", self.arguments().join(" ")))
+    }
 }
 
 fn main() -> ExitCode {
@@ -48,11 +82,12 @@ fn main() -> ExitCode {
     }
     match command {
         Command::Search(options) => campaign::search(&options),
-        Command::Run { seed, trace } => {
+        Command::Run { seed, broker, steps, trace } => {
+            let target = Target { seed, broker, steps };
             trace::install(trace.unwrap_or_default());
             let summary = mq_sim::run(seed, || {
-                fail_on_panic(seed);
-                run::run()
+                fail_on_panic(target.clone());
+                if broker { broker::run(seed, target.steps.as_deref()) } else { run::run() }
             });
             print_line(&format!("seed {seed} passed: {summary}"));
             ExitCode::SUCCESS
@@ -61,7 +96,8 @@ fn main() -> ExitCode {
 }
 
 /// Ends the run at the first violated invariant, or at a panic that a node would have caught.
-fn fail_on_panic(seed: u64) {
+fn fail_on_panic(target: Target) {
+    let seed = target.seed;
     std::panic::set_hook(Box::new(move |panic| {
         let (reason, place) =
             (panic.payload_as_str().unwrap_or("panic"), panic.location().map(ToString::to_string));
@@ -70,7 +106,8 @@ fn fail_on_panic(seed: u64) {
             trace::prefix(),
             place.unwrap_or_default()
         ));
-        print_line(&replay_hint(seed));
+        broker::journal().iter().for_each(|line| print_line(line));
+        print_line(&target.replay_hint());
         mq_sim::exit(1)
     }));
 }
@@ -80,10 +117,6 @@ fn print_line(line: &str) {
     if writeln!(std::io::stdout(), "{line}").is_err() {
         mq_sim::exit(1);
     }
-}
-
-fn replay_hint(seed: u64) -> String {
-    command_hint(&format!("run --seed {seed} --trace"))
 }
 
 fn command_hint(arguments: &str) -> String {

@@ -17,7 +17,9 @@ pub fn install(filter: Targets) {
 
 /// Returns the simulated time and the calling node.
 pub fn prefix() -> String {
-    let node = crate::node::number(Process::current().host()).map_or("--".to_owned(), crate::node::name);
+    let host = Process::current().host();
+    let node = crate::node::number(host).map(crate::node::name).or_else(|| crate::broker::server_name(host));
+    let node = node.as_deref().unwrap_or("--");
     format!("{:.6} {node}", mq_sim::progress().time.as_secs_f64())
 }
 

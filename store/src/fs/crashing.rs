@@ -90,10 +90,11 @@ impl CrashingFs {
         self.next_process(&mut state)
     }
 
-    /// Limits the bytes of all files, so that writes beyond it fail with `ENOSPC`.
+    /// Sets the size of the disk, and how much of it other programs use. Writes beyond the rest fail with `ENOSPC`.
     #[doc(hidden)]
-    pub fn set_capacity(&self, bytes: u64) {
-        self.state.lock().disk.capacity = Some(bytes);
+    pub fn set_capacity(&self, size: u64, foreign: u64) {
+        let mut state = self.state.lock();
+        (state.disk.capacity, state.foreign_bytes) = (Some(size - foreign), foreign);
     }
 
     /// Sets the interceptor of the current process.
@@ -293,9 +294,9 @@ impl FileSystem for CrashingFs {
     }
 
     fn space(&self, path: &Path) -> io::Result<Space> {
-        let disk = &mut self.state.lock().disk;
-        let Some(size) = disk.capacity else { return Space::measure(path) };
-        let used = disk.reclaim();
+        let mut state = self.state.lock();
+        let Some(capacity) = state.disk.capacity else { return Space::measure(path) };
+        let (size, used) = (capacity + state.foreign_bytes, state.disk.reclaim() + state.foreign_bytes);
         Ok(Space { size, used, available: size.saturating_sub(used) })
     }
 
@@ -328,6 +329,7 @@ const EIO: i32 = 5;
 #[derive(Debug, Default)]
 struct State {
     disk: Disk,
+    foreign_bytes: u64,
     /// Number of processes killed so far. Handles of an earlier generation fail.
     generation: u64,
     calls: u64,
@@ -581,7 +583,7 @@ mod tests {
     #[test]
     fn a_deleted_file_takes_space_until_it_is_closed_and_can_return_until_that_is_synced() {
         let (fs, [old, new]) = (CrashingFs::new(), ["/old", "/new"].map(Path::new));
-        fs.set_capacity(100);
+        fs.set_capacity(150, 50);
         crate::fs::replace_file(&fs, old, &[7; 60]).expect("fits");
         let write = || crate::fs::write_file(&fs, new, OpenMode::Create, &[1; 60]);
         let open = fs.open(old, OpenMode::Read).expect("opens");
@@ -589,7 +591,7 @@ mod tests {
         assert!(write().is_err_and(|error| error.is_no_space()));
         drop(open);
         write().expect("fits");
-        assert_eq!(fs.space(new).expect("measures"), Space { size: 100, used: 60, available: 40 });
+        assert_eq!(fs.space(new).expect("measures"), Space { size: 150, used: 110, available: 40 });
         assert_eq!((0..20).find_map(|seed| fs.fork().power_cut(seed).len(old).ok()), Some(60));
     }
 }

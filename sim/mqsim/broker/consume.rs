@@ -1,0 +1,235 @@
+//! The consumers' operations, and what all their styles share.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mq_model::java::Position;
+use mq_model::{Checked, Millis, QueueId, retry_topic};
+use mq_remoting::request;
+use serde_json::json;
+
+use super::plan::{GroupPlan, Style};
+use super::produce::TAG;
+use super::receive::Held;
+use super::wire::frame;
+use super::{Outcome, Patience, Run, note, servers};
+
+const HEARTBEAT_INTERVAL: Millis = 30_000;
+/// Each failure costs requests, and each wait for a retry an audit. An application recovers after that many.
+const FAILURES_MAX: u32 = 1_500;
+const WAITS_MAX: u32 = 20;
+
+/// The one running consumer of a group.
+pub struct Consumer {
+    pub plan: GroupPlan,
+    restarts: u32,
+    pub held: Vec<Held>,
+    pub positions: BTreeMap<QueueId, Position>,
+    pub heartbeat_due: Millis,
+    /// The locks of its predecessor expire by then.
+    pub locked_until: Millis,
+    pub failures_left: u32,
+}
+
+impl Consumer {
+    pub fn new(plan: &GroupPlan) -> Self {
+        let (held, positions) = Default::default();
+        Self {
+            plan: plan.clone(),
+            restarts: 0,
+            held,
+            positions,
+            heartbeat_due: 0,
+            locked_until: 0,
+            failures_left: FAILURES_MAX,
+        }
+    }
+
+    pub fn client_id(&self) -> String {
+        format!("{}@{}", self.plan.name, self.restarts)
+    }
+
+    pub fn expression(&self, topic: &str) -> &'static str {
+        if self.plan.filters && !topic.starts_with("%RETRY%") { TAG } else { "*" }
+    }
+
+    /// Returns its topics. Java's push consumers add their retry topic.
+    pub fn topics(&self) -> Vec<String> {
+        let has_retries = matches!(self.plan.style, Style::Pop | Style::Push | Style::Orderly);
+        self.plan.topics.iter().cloned().chain(has_retries.then(|| retry_topic(&self.plan.name))).collect()
+    }
+
+    pub fn pulls(&self, topic: &str) -> bool {
+        self.plan.style != Style::Simple && (self.plan.style != Style::Pop || topic.starts_with("%RETRY%"))
+    }
+}
+
+impl Run {
+    pub(super) fn any_consumer(&self) -> usize {
+        self.dice.below(self.consumers.len() as u64) as usize
+    }
+
+    /// Returns whether the application fails on a message.
+    pub(super) fn fails(&mut self, consumer: usize, number: u64) -> bool {
+        let Consumer { plan, failures_left, .. } = &mut self.consumers[consumer];
+        let fails = *failures_left > 0
+            && (number * 37 % 100 < plan.poison_percent || self.dice.percent(plan.failure_percent));
+        *failures_left -= u32::from(fails);
+        fails
+    }
+
+    pub(super) async fn consume(&mut self) -> Outcome {
+        let consumer = self.any_consumer();
+        note(&self.consumers[consumer].plan.name);
+        Ok(Some(format!("{} messages", self.consume_once(consumer, false).await?)))
+    }
+
+    /// Starts the consumer if necessary, and returns how many messages it got. An eager one takes all that it can get.
+    pub(super) async fn consume_once(&mut self, consumer: usize, is_eager: bool) -> Checked<usize> {
+        self.join(consumer).await?;
+        let mut count = 0;
+        for topic in self.dice.shuffled(self.consumers[consumer].topics()) {
+            if !self.model.topics.contains_key(&topic) {
+                continue;
+            }
+            count += match self.consumers[consumer].pulls(&topic) {
+                true => self.pull_topic(consumer, &topic, is_eager).await?,
+                false => self.receive_topic(consumer, &topic, is_eager).await?,
+            };
+        }
+        Ok(count)
+    }
+
+    /// Creates the group if necessary, and sends the heartbeats that are due.
+    pub(super) async fn join(&mut self, index: usize) -> Checked {
+        self.create_group(index).await?;
+        let consumer = &self.consumers[index];
+        let (name, topics) = (consumer.plan.name.clone(), consumer.topics());
+        let is_new =
+            |topic: &String| self.model.topics.get(topic).is_some_and(|topic| !topic.is_subscribed(&name));
+        if consumer.plan.style == Style::Simple
+            || (servers::now() < consumer.heartbeat_due && !topics.iter().any(is_new))
+        {
+            return Ok(());
+        }
+        self.heartbeat(index).await
+    }
+
+    pub(super) async fn heartbeat(&mut self, index: usize) -> Checked {
+        let consumer = &self.consumers[index];
+        let (GroupPlan { name, style, from_first, .. }, topics, client) =
+            (consumer.plan.clone(), consumer.topics(), consumer.client_id());
+        let subscription = |topic: &String| json!({ "topic": topic, "subString": consumer.expression(topic), "expressionType": "TAG", "subVersion": 1 });
+        let data = json!({
+            "groupName": name,
+            "consumeType": if style == Style::LitePull { "CONSUME_ACTIVELY" } else { "CONSUME_PASSIVELY" },
+            "messageModel": "CLUSTERING",
+            "consumeFromWhere": if from_first { "CONSUME_FROM_FIRST_OFFSET" } else { "CONSUME_FROM_LAST_OFFSET" },
+            "subscriptionDataSet": Vec::from_iter(topics.iter().map(subscription)),
+        });
+        let heartbeat = frame(request::HEART_BEAT)
+            .with_json(&json!({ "clientID": client, "producerDataSet": [], "consumerDataSet": [data] }));
+        for broker_group in self.broker_groups.clone() {
+            if topics.iter().any(|topic| self.copies.contains_key(&(topic.clone(), broker_group))) {
+                self.call((&client, broker_group), heartbeat.clone()).await?;
+            }
+        }
+        self.consumers[index].heartbeat_due = servers::now() + HEARTBEAT_INTERVAL;
+        self.observe().await?;
+        topics.iter().for_each(|topic| self.model.subscribed(&name, topic));
+        Ok(())
+    }
+
+    pub(super) async fn catch_up(&mut self) -> Outcome {
+        let consumer = self.any_consumer();
+        note(&self.consumers[consumer].plan.name);
+        Ok(Some(format!("{} messages", self.consume_all(consumer).await?)))
+    }
+
+    /// Consumes until the group is owed nothing, and skips the waits for retries.
+    pub(super) async fn consume_all(&mut self, index: usize) -> Checked<usize> {
+        let (name, mut patience) = (self.consumers[index].plan.name.clone(), Patience::new());
+        let (mut total, mut waits) = (0, 0);
+        loop {
+            let count = self.consume_once(index, true).await?;
+            self.audit(true).await?;
+            let Err(violation) = self.model.check_caught_up(&name) else { return Ok(total + count) };
+            total += count;
+            let wait = self.model.last_wait(&name).max(self.consumers[index].locked_until);
+            if wait > servers::now() {
+                waits += 1;
+                self.consumers[index].failures_left *= u32::from(waits < WAITS_MAX);
+                self.skip_to(wait).await?;
+                self.audit(true).await?;
+            } else if count == 0 {
+                patience.wait(violation).await?;
+                continue;
+            }
+            patience = Patience::new();
+        }
+    }
+
+    /// Lets all groups catch up, including those that read the dead letters of others.
+    pub(super) async fn consume_everything(&mut self, except: Option<usize>) -> Checked {
+        for consumer in (0..self.consumers.len()).filter(|consumer| Some(*consumer) != except) {
+            self.consume_all(consumer).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn restart_consumer(&mut self) -> Outcome {
+        let (consumer, is_graceful) = (self.any_consumer(), self.dice.coin());
+        self.stop_consumer(consumer, is_graceful).await?;
+        Ok(Some(format!("{}, graceful: {is_graceful}", self.consumers[consumer].plan.name)))
+    }
+
+    /// Ends a consumer's process without a last commit.
+    pub(super) async fn stop_consumer(&mut self, index: usize, is_graceful: bool) -> Checked {
+        let consumer = &mut self.consumers[index];
+        let (name, client, has_joined) =
+            (consumer.plan.name.clone(), consumer.client_id(), consumer.heartbeat_due > 0);
+        let locked_until = if consumer.plan.style == Style::Orderly { servers::now() + 61_000 } else { 0 };
+        *consumer = Consumer {
+            restarts: consumer.restarts + 1,
+            locked_until,
+            failures_left: consumer.failures_left,
+            ..Consumer::new(&consumer.plan)
+        };
+        for broker_group in self.broker_groups.clone().into_iter().filter(|_| has_joined && is_graceful) {
+            self.call(
+                (&client, broker_group),
+                frame(request::UNREGISTER_CLIENT).with("clientID", &client).with("consumerGroup", &name),
+            )
+            .await?;
+        }
+        self.wire.disconnect(&client);
+        self.model().disturbed();
+        Ok(())
+    }
+
+    /// Catches up, and then waits in a long poll for a message that is sent meanwhile.
+    pub(super) async fn poll(&mut self) -> Outcome {
+        let consumer = self.any_consumer();
+        let Some(topic) = self.plan.topics.iter().find(|topic| {
+            topic.name == "plain" && self.consumers[consumer].plan.topics.contains(&topic.name.to_owned())
+        }) else {
+            return Ok(None);
+        };
+        note(&self.consumers[consumer].plan.name);
+        self.consume_all(consumer).await?;
+        self.faults.is_suspended = true;
+        let outcome =
+            self.wake_pull(consumer, topic, Duration::from_millis(self.dice.scale(1, 10_000))).await;
+        self.faults.is_suspended = false;
+        outcome
+    }
+
+    /// Ends all transactions, lets everything fall due, and consumes it.
+    pub(super) async fn finish(&mut self) -> Outcome {
+        self.end_some(usize::MAX).await?;
+        self.skip_to(self.model.last_due(None).unwrap_or(0)).await?;
+        self.audit(true).await?;
+        self.consume_everything(None).await?;
+        Ok(Some(String::new()))
+    }
+}
