@@ -117,7 +117,6 @@ impl Broker {
         config.validate()?;
         let connections = Connections::within_limits(&config)?;
         connections.resize_caches(&mut config);
-        deps.fs.create_dir_all(&config.data)?;
         let lock = DataLock::acquire(&*deps.fs, &config.data)?;
         let tls = load_tls(&config, &deps)?;
         on_tls(&tls);

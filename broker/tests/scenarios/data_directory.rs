@@ -140,3 +140,17 @@ async fn replace_each_file(backend: Backend, segment_size: u64) {
         "too few cases of one kind: {rejected} rejected, {harmless} harmless"
     );
 }
+
+#[tokio::test]
+async fn a_new_data_directory_survives_a_power_cut_with_all_its_parents() {
+    let (fs, config) = (mq_store::fs::CrashingFs::new(), dev_config("/nonexistent/mq/data".as_ref()));
+    let deps = Deps { fs: std::sync::Arc::new(fs.clone()), backend: Backend::Memory, ..deps() };
+    let broker = Broker::start(config.clone(), deps, Shutdown::new()).await.expect("starts");
+    for seed in 0..16 {
+        assert!(
+            mq_store::FileSystem::exists(&fs.fork().power_cut(seed), &config.data).expect("stat"),
+            "seed {seed}"
+        );
+    }
+    broker.stop().await;
+}
