@@ -18,9 +18,9 @@ impl Run {
         let (mut patience, due) = (Patience::new(), if is_patient { servers::now() } else { 0 });
         self.observe().await?;
         loop {
-            let (changes, reports) = (self.changes, self.progress().await?);
+            let (changes, mut reports) = (self.changes, self.progress().await?);
             self.observe().await?;
-            self.adopt_subscriptions(&reports);
+            reports.retain(|report| !self.is_only_announced(report));
             self.book_purges().await?;
             if changes != self.changes {
                 patience = Patience::new();
@@ -37,19 +37,15 @@ impl Run {
         Ok(())
     }
 
-    /// A heartbeat also covers the topics that are created while its consumer is a member.
-    fn adopt_subscriptions(&mut self, reports: &[TopicReport]) {
-        for TopicReport { group, topic, .. } in reports {
-            let is_announced = |consumer: &Consumer| {
-                consumer.plan.name == *group
-                    && consumer.plan.style != Style::Simple
-                    && consumer.topics().contains(topic)
-            };
-            let is_new = self.model.topics.get(topic).is_some_and(|topic| !topic.was_subscribed(group));
-            if is_new && self.model.groups.contains_key(group) && self.consumers.iter().any(is_announced) {
-                self.model.subscribed(group, topic);
-            }
-        }
+    /// Returns whether a report may only reflect a member's heartbeat from before the topic was created.
+    fn is_only_announced(&self, TopicReport { group, topic, .. }: &TopicReport) -> bool {
+        let announces = |consumer: &Consumer| {
+            consumer.plan.name == *group
+                && consumer.plan.style != Style::Simple
+                && consumer.topics().contains(topic)
+        };
+        self.model.topics.get(topic).is_some_and(|topic| !topic.was_subscribed(group))
+            && self.consumers.iter().any(announces)
     }
 
     /// Lists all queues, and reads their new entries.

@@ -109,15 +109,6 @@ impl Model {
 
     /// Records a one-way commit. It is certain if it follows a pull from the same leader.
     pub fn committed(&mut self, name: &str, id: &QueueId, offset: usize, is_certain: bool) {
-        // It can take a group back to entries that the broker has filtered out by itself.
-        let is_filtered = |model: &Self, at| {
-            model
-                .slot(name, &(id.clone(), at))
-                .is_some_and(|slot| slot.fate == Fate::Settled(Outcome::FilteredOut))
-        };
-        for at in Vec::from_iter((offset..).take_while(|at| is_filtered(self, *at))) {
-            self.change(name, &(id.clone(), at)).fate = Fate::Pulled;
-        }
         let open =
             self.queue(id).into_iter().flat_map(|queue| queue.open(name)).take_while(|(at, ..)| *at < offset);
         for (at, store_time, fate) in
@@ -152,17 +143,14 @@ impl Model {
             self.exceptions.insert(Exception::RepeatedSendBack);
             self.promise(number, promise.clone());
         }
-        let due = is_stored.then_some(earliest.max(self.now));
+        let mut due = is_stored.then_some(earliest.max(self.now));
+        // One that is still pending stands for this one too, also after a reset.
+        let mut pending = self.promises.get_mut(&number).into_iter().flatten();
+        if let Some(first) = pending.find(|first| first.topic == topic && first.cause == promise.cause) {
+            first.due = first.due.or(due.take());
+        }
         if !std::mem::replace(&mut self.change(group, place).is_sent_back, true) {
             self.promise(number, Promise { due, ..promise });
-        } else if let Some(first) = self
-            .promises
-            .get_mut(&number)
-            .into_iter()
-            .flatten()
-            .find(|first| first.topic == topic && first.cause == promise.cause)
-        {
-            first.due = first.due.or(due);
         }
     }
 }

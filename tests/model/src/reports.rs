@@ -72,7 +72,7 @@ impl Model {
         for reported in &report.queues {
             let id = report.id(reported.number);
             self.check_reached(name, &id, reported.offset)?;
-            let mut lag = Bounds::default();
+            let mut lag = Bounds(0, self.filtered_from(name, &id, reported.offset).len() as u64);
             for (at, entry, slot) in self.topics[topic].queues[&id].open(name) {
                 let is_uncommitted = matches!(slot.fate, Fate::Pulled | Fate::Sought);
                 let is_certain =
@@ -102,6 +102,12 @@ impl Model {
         Ok(())
     }
 
+    /// Returns the filtered-out entries from `offset` on. A lite pull consumer's commit can take its group back to them.
+    fn filtered_from(&self, name: &str, id: &QueueId, offset: usize) -> std::ops::Range<usize> {
+        let slots = self.topics[&id.topic].queues[id].readers[name].slots.iter().skip(offset);
+        offset..offset + slots.take_while(|slot| slot.fate == Fate::Settled(Outcome::FilteredOut)).count()
+    }
+
     fn adopt(&mut self, report: &TopicReport) {
         for (reason, count) in REASONS.into_iter().zip(report.skipped) {
             let bounds = self.skipped(&report.group, &report.id(0), reason);
@@ -109,8 +115,12 @@ impl Model {
             *bounds = Bounds(count, if reason == Reason::Reset { bounds.1 } else { count });
         }
         for reported in &report.queues {
+            let id = report.id(reported.number);
+            for at in self.filtered_from(&report.group, &id, reported.offset) {
+                self.change(&report.group, &(id.clone(), at)).fate = Fate::Pulled;
+            }
             let topic = self.topics.get_mut(&report.topic).expect("it was checked");
-            let queue = topic.queues.get_mut(&report.id(reported.number)).expect("it was checked");
+            let queue = topic.queues.get_mut(&id).expect("it was checked");
             let reader = queue.readers.get_mut(&report.group).expect("it was checked");
             for slot in reader.slots.iter_mut().take(reported.offset).skip(reader.first_open) {
                 reader.has_offset |=

@@ -128,7 +128,8 @@ impl Model {
         numbers.map(|number| self.messages[&number].0.bytes + RECORD_OVERHEAD).sum()
     }
 
-    /// Fails while a log on a nearly full disk keeps much more than the part from the oldest needed entry on. Returns the topic of that entry.
+    /// Fails while a log on a nearly full disk keeps much more than the part from the oldest needed entry on. Returns the topic of that entry if it keeps
+    /// sealed segments.
     pub fn check_cleaned(&mut self, log: Log, deletes: bool) -> Checked<Option<String>> {
         let queues = self
             .topics
@@ -148,7 +149,9 @@ impl Model {
             "a full disk keeps {log:?}, although the oldest needed entry is {oldest:?} and at most {pinned} bytes are pinned"
         );
         self.exceptions.extend(oldest.is_some().then_some(Exception::SpaceBehindUnread));
-        Ok(oldest.filter(|(_, id, at)| self.is_needed(id, *at)).map(|(_, id, _)| id.topic))
+        Ok(oldest
+            .filter(|(offset, id, at)| self.is_needed(id, *at) && offset + 2 * log.segment_size < log.end)
+            .map(|(_, id, _)| id.topic))
     }
 
     /// Fails while a log keeps much of what is below `offset`, which the age or size rule covers.
