@@ -101,6 +101,10 @@ pub(crate) fn with<T>(work: impl FnOnce(&mut Kernel) -> T) -> T {
     work(kernel.as_mut().unwrap_or_else(|| abort("no simulation is running")))
 }
 
+pub(crate) fn is_running() -> bool {
+    KERNEL.try_lock().is_err()
+}
+
 /// A panic would call back into the simulator.
 pub(crate) fn abort(reason: &str) -> ! {
     eprintln!("error: {reason}");

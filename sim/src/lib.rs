@@ -53,6 +53,11 @@ pub fn progress() -> Progress {
     kernel::with(|kernel| kernel.progress())
 }
 
+/// Returns whether the simulator's own code is running, as opposed to the program's.
+pub fn is_in_simulator() -> bool {
+    kernel::is_running()
+}
+
 /// Waits for the next step of another thread of this process, and returns before any further step.
 pub fn await_step() {
     thread::block(kernel::Wait::Step, None);

@@ -207,6 +207,28 @@ impl Run {
         Ok(())
     }
 
+    /// Replaces a consumer with one that receives, pops or pulls instead.
+    pub(super) async fn change_style(&mut self) -> Outcome {
+        let (consumer, style) =
+            (self.any_consumer(), self.dice.pick([Style::Simple, Style::Pop, Style::Push]));
+        let GroupPlan { name, style: old, is_ordered, from_first, .. } =
+            self.consumers[consumer].plan.clone();
+        // gRPC consumers do not read the retry topic.
+        let leaves_retries = style == Style::Simple && self.model.topics.contains_key(&retry_topic(&name));
+        if is_ordered || old == Style::LitePull || old == style || leaves_retries {
+            return Ok(None);
+        }
+        note(&format!("{name} to {style:?}"));
+        self.stop_consumer(consumer, true).await?;
+        // The old mode ends 10 s after its last request, and once its deliveries have expired.
+        self.skip_to(self.model.last_wait(&name)).await?;
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        self.audit(true).await?;
+        self.consumers[consumer].plan.style = style;
+        self.model.restyled(&name, style == Style::Simple || from_first);
+        Ok(Some(String::new()))
+    }
+
     /// Catches up, and then waits in a long poll for a message that is sent meanwhile.
     pub(super) async fn poll(&mut self) -> Outcome {
         let consumer = self.any_consumer();

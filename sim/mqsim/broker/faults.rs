@@ -8,6 +8,7 @@ use std::time::Duration;
 use mq_model::{Checked, Millis, violation};
 
 use super::plan::Layout;
+use super::servers::Server;
 use super::{Outcome, Patience, Run, note, servers};
 use crate::node::End;
 
@@ -135,7 +136,12 @@ impl Run {
                 Ok(status) if status.broker_groups.len() < self.broker_groups.len() => {
                     vec!["a broker group is missing".to_owned()]
                 }
-                Ok(status) => status.problems(),
+                Ok(status) => {
+                    let is_expected = |text: &String| {
+                        self.cluster.stopped.as_ref().is_some_and(|server| text.contains(&server.name))
+                    };
+                    status.problems().into_iter().filter(|text| !is_expected(text)).collect()
+                }
                 Err(error) => vec![error.to_string()],
             };
             if problems.is_empty() {
@@ -149,6 +155,32 @@ impl Run {
         self.faults.cancel();
         self.inject(self.dice.pick([Fault::Kill, Fault::PowerCut, Fault::LeaderChange])).await;
         Ok(Some(String::new()))
+    }
+
+    /// Takes one broker down until a later step, so that it can fall behind retention.
+    pub(super) async fn stop_or_start_member(&mut self) -> Outcome {
+        if self.cluster.stopped.is_some() || self.plan.layout == Layout::One || self.wrong_clock().is_some() {
+            return self.start_member().await;
+        }
+        self.faults.cancel();
+        let server = self.cluster.brokers.remove(self.dice.below(self.cluster.brokers.len() as u64) as usize);
+        server.crash(self.dice.pick([End::Kill, End::PowerCut]));
+        let description = format!("stop {server:?}");
+        (self.cluster.stopped, self.faults.is_disturbed) = (Some(server), true);
+        Ok(Some(description))
+    }
+
+    pub(super) async fn start_member(&mut self) -> Outcome {
+        let Some(server) = self.cluster.stopped.clone() else { return Ok(None) };
+        self.recovered().await?;
+        server.start();
+        self.cluster.brokers.extend(self.cluster.stopped.take());
+        self.faults.is_disturbed = true;
+        self.recovered().await.map(|()| Some(format!("start {server:?}")))
+    }
+
+    fn wrong_clock(&self) -> Option<&Arc<Server>> {
+        self.cluster.all().find(|server| server.clock_error.load(Ordering::Relaxed) != 0)
     }
 
     pub(super) async fn wait(&mut self) -> Outcome {
@@ -173,14 +205,16 @@ impl Run {
 
     /// Corrects the wrong clock, or makes one of three voters' clocks wrong.
     pub(super) async fn set_clock(&mut self) -> Outcome {
-        if let Some(wrong) = self.cluster.all().find(|server| server.clock_error.load(Ordering::Relaxed) != 0)
-        {
+        if let Some(wrong) = self.wrong_clock() {
             wrong.clock_error.store(0, Ordering::Relaxed);
             // The voters compare their clocks in heartbeats.
             tokio::time::sleep(Duration::from_secs(2)).await;
             return Ok(Some(format!("{wrong:?} is right again")));
         }
-        let Some(server) = self.dice.choose(self.cluster.all()).filter(|_| self.plan.layout != Layout::One)
+        let Some(server) = self
+            .dice
+            .choose(self.cluster.all())
+            .filter(|_| self.plan.layout != Layout::One && self.cluster.stopped.is_none())
         else {
             return Ok(None);
         };

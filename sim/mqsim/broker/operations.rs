@@ -30,6 +30,7 @@ pub const RANDOM: &[Operation] = operations! {
     poll: 40 % x 1,
     seek: 40 % x 2,
     restart_consumer: 50 % x 2,
+    change_style: 30 % x 2,
     resize: 40 % x 2,
     extend: 50 % x 2,
     recreate_topic: 30 % x 1,
@@ -46,6 +47,7 @@ pub const RANDOM: &[Operation] = operations! {
     skip_time: 70 % x 3,
     set_clock: 70 % x 3,
     crash: 50 % x 1,
+    stop_or_start_member: 50 % x 2,
     reload: 30 % x 1,
     back_up: 30 % x 1,
     restore: 100 % x 1,
@@ -53,11 +55,12 @@ pub const RANDOM: &[Operation] = operations! {
 
 /// These end a run, in this order.
 pub const LAST: &[Operation] = operations! {
+    start_member: 100 % x 1,
     measure_work: 100 % x 1,
     clean_all: 70 % x 1,
     finish: 100 % x 1,
-    read_all: 100 % x 1,
     reload: 100 % x 1,
+    read_all: 100 % x 1,
     idle: 20 % x 1,
     delete_all: 40 % x 1,
 };

@@ -117,7 +117,7 @@ impl Plan {
         let segment_size = if matches!(large, Large::Segments(_)) {
             64 << 10
         } else {
-            dice.pick([64 << 10, 64 << 10, 1 << 20])
+            dice.pick([64 << 10, 64 << 10, 64 << 10, 1 << 20, 1 << 30])
         };
         let kinds = [
             ("plain", MessageType::Normal),
@@ -129,7 +129,9 @@ impl Plan {
         let topics = Vec::from_iter(topics.map(|(name, kind)| TopicPlan { name, kind }));
         let mut settings = Vec::new();
         for (key, min, max) in SETTINGS {
-            settings.extend(dice.percent(12).then(|| (key, dice.pick([min, min, max]))));
+            // The default frame size allows bodies that the least of these limits does not.
+            let is_valid = key != "limits.in_flight_bytes_max" || segment_size <= 1 << 20;
+            settings.extend((dice.percent(12) && is_valid).then(|| (key, dice.pick([min, min, max]))));
         }
         Self {
             layout,
@@ -137,7 +139,7 @@ impl Plan {
             broker_groups: &BROKER_GROUPS[..dice.pick([1, 1, 2, 2, 2, 3])],
             disk_bytes: dice.pick([256 << 20, 1 << 30, 1 << 40]),
             segment_size,
-            frame_limit: dice.pick([16 << 10, segment_size / 2]),
+            frame_limit: dice.pick([16 << 10, (segment_size / 2).min(8 << 20)]),
             settings,
             large,
             groups: draw_groups(&dice, &topics),

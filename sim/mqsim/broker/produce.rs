@@ -192,7 +192,7 @@ impl Run {
             _ if self.producer.floods == 2 => return Ok(None),
             Large::Segments(count) => (count * self.plan.segment_size / body_max, body_max),
             Large::Burst(count) => (count, 16),
-            _ => (self.dice.scale(10, 100), body_max),
+            _ => (self.dice.scale(10, 800), body_max),
         };
         self.producer.floods += 1;
         // These take several requests per message, one after the other.

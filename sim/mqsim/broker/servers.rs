@@ -42,7 +42,9 @@ pub fn skip(time: Millis) {
 
 pub struct Cluster {
     pub name_servers: Vec<Arc<Server>>,
+    /// Those that run, and the one that does not.
     pub brokers: Vec<Arc<Server>>,
+    pub stopped: Option<Arc<Server>>,
 }
 
 pub struct Server {
@@ -76,7 +78,11 @@ impl Cluster {
                 server
             }))
         };
-        Self { name_servers: start("n", 2, plan.name_servers), brokers: start("b", 3, brokers(plan)) }
+        Self {
+            name_servers: start("n", 2, plan.name_servers),
+            brokers: start("b", 3, brokers(plan)),
+            stopped: None,
+        }
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<Server>> {

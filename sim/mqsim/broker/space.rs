@@ -203,7 +203,8 @@ impl Run {
     /// On a nearly full disk, waits until all that nobody needs is freed, and expects `status` to name what holds the rest.
     pub(super) async fn check_cleaning(&mut self) -> Checked {
         let (mut patience, mut starts) = (Patience::new(), Vec::new());
-        while self.cluster.fullest_percent() > CLEAN_PERCENT {
+        // Retention waits for an absent member.
+        while self.cluster.fullest_percent() > CLEAN_PERCENT && self.cluster.stopped.is_none() {
             let (logs, deletes) = (self.retention.logs.clone(), self.retention.rules.deletes_when_full);
             if std::mem::replace(&mut starts, Vec::from_iter(logs.iter().map(|log| log.start))) != starts {
                 patience = Patience::new();
@@ -260,6 +261,7 @@ impl Run {
 
     pub(super) async fn expire_after(&mut self, age: Millis) -> Checked {
         let (hour, rules) = (4 * 3_600_000 + 10_000, self.retention.rules);
+        self.start_member().await?;
         self.audit(false).await?;
         self.skip_to((servers::now() + age + 1_000 - hour).next_multiple_of(DAY) + hour).await?;
         let expired = servers::now() - 1_000 * rules.reserved_s - CLOCK_TOLERANCE;

@@ -153,6 +153,7 @@ impl Run {
     /// Restarts all servers from a checkpoint alone. They must report what they did before, and the replicas must agree.
     pub(super) async fn reload(&mut self) -> Outcome {
         self.faults.cancel();
+        self.start_member().await?;
         self.audit(true).await?;
         self.reload_name_servers().await?;
         let (changes, before) = (self.changes, self.describe_brokers().await?);
@@ -267,6 +268,9 @@ impl Run {
 
     /// Deletes all groups and topics, and lets the log expire. State, files and tasks must return to their initial size.
     pub(super) async fn delete_all(&mut self) -> Outcome {
+        if self.plan.segment_size > 1 << 20 {
+            return Ok(None);
+        }
         self.faults.cancel();
         self.fill_to(0).await?;
         for consumer in 0..self.consumers.len() {

@@ -18,7 +18,7 @@ struct Counting;
 static ALLOCATOR: Counting = Counting;
 
 fn count(bytes: usize) {
-    if !IS_EXCLUDED.get() {
+    if !IS_EXCLUDED.get() && !mq_sim::is_in_simulator() {
         BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }

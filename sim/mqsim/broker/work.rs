@@ -19,13 +19,14 @@ use super::plan::Large;
 use super::pull::{FLAG_SUBSCRIPTION, FLAG_SUSPEND};
 use super::wire::frame;
 use super::{Outcome, Run, note, usage};
+use crate::random::up_to;
 
 const CROWD: &str = "crowd";
 const CROWD_QUEUES: u64 = 1_000;
 /// The least cost of so many repetitions leaves out background work.
 const REPETITIONS: usize = 5;
 /// Differences of allocated bytes and file operations that count as noise.
-const NOISE: [u64; 2] = [32 << 10, 8];
+const NOISE: [u64; 2] = [16 << 10, 8];
 
 /// The least cost of each request.
 type Costs = BTreeMap<&'static str, [u64; 2]>;
@@ -91,9 +92,11 @@ async fn concurrently(
 
 /// Runs a request, and keeps its cost if that is the least so far.
 async fn measure<T>(costs: &mut Costs, name: &'static str, request: impl Future<Output = T>) -> T {
+    // Periodic work must not meet the same request each time.
+    tokio::time::sleep(up_to(Duration::from_millis(60))).await;
     let (before, result) = (usage::total(), request.await);
     // Its consequences count too.
-    tokio::time::sleep(Duration::from_millis(20)).await;
+    tokio::time::sleep(Duration::from_millis(10)).await;
     let (after, least) = (usage::total(), costs.entry(name).or_insert([u64::MAX; 2]));
     *least = [0, 1].map(|kind| least[kind].min(after[kind] - before[kind]));
     result
@@ -127,8 +130,8 @@ impl Run {
             drop(polls);
         }
         tracing::info!(?costs);
-        let has_grown = |(name, [small, large]): &(&str, [[u64; 2]; 2])| {
-            !name.is_empty() && (0..2).any(|kind| large[kind] > 2 * small[kind] + NOISE[kind])
+        let has_grown = |(_, [small, large]): &(&str, [[u64; 2]; 2])| {
+            (0..2).any(|kind| large[kind] > 2 * small[kind] + NOISE[kind])
         };
         let grown = Vec::from_iter(
             costs[0].iter().map(|(name, small)| (*name, [*small, costs[1][name]])).filter(has_grown),

@@ -174,15 +174,15 @@ impl Model {
     }
 
     /// Returns the time from which a slot can become a dead letter, if it can.
-    fn exhausted_at(&self, group: &str, place: &Place) -> Option<Millis> {
+    pub(crate) fn exhausted_at(&self, group: &str, place: &Place) -> Option<Millis> {
         let slot = self.slot(group, place)?;
         let attempts = slot.attempts + self.topics[&place.0.topic].balances[group].lost;
         let is_exhausted = attempts >= self.groups.get(group)?.max_attempts;
         match slot.fate {
             Fate::InFlight(_) if slot.is_forwarded => Some(0),
             Fate::InFlight(lease) if is_exhausted => Some(lease.earliest),
-            Fate::Owed | Fate::Optional if is_exhausted => Some(0),
-            _ => None,
+            Fate::Settled(_) | Fate::InFlight(_) => None,
+            _ => is_exhausted.then_some(0),
         }
     }
 

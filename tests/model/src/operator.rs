@@ -31,6 +31,23 @@ impl Model {
         }
     }
 
+    /// Records that a group continues with another kind of consumer, which may or may not continue the attempts.
+    pub fn restyled(&mut self, name: &str, starts_at_oldest: bool) {
+        let Some(group) = self.groups.get_mut(name) else { return };
+        group.starts_at_oldest &= starts_at_oldest;
+        for topic in self.topics.values_mut() {
+            topic.balances.get_mut(name).into_iter().for_each(|balance| balance.lost += group.max_attempts);
+            for slot in topic
+                .queues
+                .values_mut()
+                .filter_map(|queue| queue.readers.get_mut(name))
+                .flat_map(|reader| &mut reader.slots)
+            {
+                slot.attempts = 0;
+            }
+        }
+    }
+
     pub fn unsubscribed(&mut self, group: &str, topic: &str) {
         if let Some(balance) = self.topics.get_mut(topic).and_then(|topic| topic.balances.get_mut(group)) {
             (balance.is_subscribed, balance.round) = (false, Some(self.round));

@@ -159,7 +159,9 @@ impl Model {
             Fate::Owed => is_waiting || (is_hidden && topic.balances[name].lost > 0),
             Fate::Pulled | Fate::Sought => is_waiting,
             Fate::InFlight(lease) => {
-                is_hidden || (is_waiting && lease.earliest <= self.now + crate::CLOCK_TOLERANCE)
+                let is_over =
+                    is_waiting || (state == "DEAD_LETTERED" && self.exhausted_at(name, place).is_some());
+                is_hidden || (is_over && lease.earliest <= self.now + crate::CLOCK_TOLERANCE)
             }
             Fate::Optional | Fate::Committed { .. } => is_waiting || is_hidden || is_passed,
             Fate::Settled(Outcome::Skipped(_)) => is_passed && reason == "reset",
