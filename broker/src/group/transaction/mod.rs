@@ -248,15 +248,15 @@ impl TransactionChecker {
                 return Ok(next.map(|next| time_until(next, now)).into_iter().chain(retry).min());
             }
             let checks = join_all(entries.iter().map(|entry| self.check(entry, now))).await;
-            let (mut items, mut sent, mut unsent) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
-            for check in checks {
+            let (mut items, mut sent, mut unsent) = (Vec::new(), BTreeSet::new(), Vec::new());
+            for (entry, check) in entries.iter().zip(checks) {
                 match check? {
                     CheckOutcome::End(item) | CheckOutcome::Unsent(item) => items.push(item),
                     CheckOutcome::Sent { item, topic_id } => {
                         items.push(item);
                         sent.insert(topic_id);
                     }
-                    CheckOutcome::NoProducer { topic_id } => drop(unsent.insert(topic_id)),
+                    CheckOutcome::NoProducer { topic_id } => unsent.push((topic_id, (entry.time, entry.id))),
                     CheckOutcome::AlreadyEnded => {}
                 }
             }
@@ -265,8 +265,10 @@ impl TransactionChecker {
             }
             let until = Instant::now()
                 + Duration::from_millis(self.group.settings().limits.transaction_check_interval_ms);
-            unsent.difference(&sent).for_each(|topic_id| backoff.add(*topic_id, until));
-            if !unsent.is_disjoint(&sent) {
+            for (topic_id, position) in unsent.extract_if(.., |(topic_id, _)| !sent.contains(topic_id)) {
+                backoff.add(topic_id, position, until);
+            }
+            if !unsent.is_empty() {
                 // These topics have producers, but their command queues are full.
                 tokio::time::sleep(BUSY_DELAY).await;
             }
@@ -284,7 +286,7 @@ impl TransactionChecker {
             }
             let due = halves.due_matching(now, SCAN_BATCH, |entry| {
                 let half = HalfMessage::decode(&entry.value);
-                half.is_none_or(|half| state.should_check(&half, entry.time, now, age_ms_max))
+                half.is_none_or(|half| state.should_check(&half, (entry.time, entry.id), now, age_ms_max))
             })?;
             Ok((due, state))
         });

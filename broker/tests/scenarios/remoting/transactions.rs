@@ -112,6 +112,26 @@ async fn check_reaches_the_producer_group_on_any_node_despite_absent_groups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn transactions_of_an_absent_grpc_producer_do_not_starve_the_checks_of_others() {
+    let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut configs = cluster(dir.path(), 1);
+    let limits = &mut configs[0].limits;
+    (limits.transaction_check_after_ms, limits.transaction_check_interval_ms) = (300, 300);
+    let brokers = start(&configs).await;
+    put_topic(&configs[0], "t", MessageType::Transaction).await;
+    // More than one batch.
+    let absent = crate::support::Client::for_node(&configs[0]);
+    for _ in 0..70 {
+        absent.store(crate::transactions::half("t")).await;
+    }
+    let mut producer = connect(&configs[0]).await;
+    ok(&mut producer, half("checked")).await;
+    let check = producer.server_request(request::CHECK_TRANSACTION_STATE).await.expect("a check");
+    assert_eq!(check.text("transactionId"), Ok("checked"));
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_transaction_is_checked_with_every_producer() {
     let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
     let mut configs = cluster(dir.path(), 1);
