@@ -113,6 +113,8 @@ pub struct Cluster {
     pub(crate) timeline: timeline::Timeline,
     /// Whether the run retires the last broker group.
     pub(crate) retires: bool,
+    /// Whether the run has several workloads.
+    pub(crate) is_shared: bool,
     starts_from_checkpoints: AtomicUsize,
 }
 
@@ -201,6 +203,7 @@ impl Cluster {
             wire: None,
             timeline: timeline::Timeline::default(),
             retires: false,
+            is_shared: false,
             starts_from_checkpoints: AtomicUsize::new(0),
         }
     }

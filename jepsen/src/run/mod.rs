@@ -133,6 +133,7 @@ async fn start_cluster(settings: &Settings, extras: &Extras) -> anyhow::Result<C
         checks: Default::default(),
         trace: trace.transpose().context("requests.jsonl")?.map(Into::into),
     }));
+    cluster.is_shared = !extras.workloads.is_empty();
     cluster.retires = extras.actions.contains(&Action::Retire);
     Ok(cluster)
 }

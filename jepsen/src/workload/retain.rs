@@ -68,6 +68,11 @@ impl Driver for Retain {
         for group in WORKLOAD.groups {
             subscribe(context, group).await?;
         }
+        // Beside another workload's messages, the size limit deletes young ones.
+        let is_limit = |setting: &String| WORKLOAD.clock_settings.contains(&setting.as_str());
+        if context.cluster.is_shared && context.settings.cluster.settings.iter().any(is_limit) {
+            return Ok(());
+        }
         let seconds = WORKLOAD.settings.iter().find_map(|setting| setting.strip_prefix(RESERVED));
         let reserved_ms = seconds.context("no retention period")?.parse::<u64>()? * 1_000;
         context
