@@ -8,7 +8,7 @@ export RUSTC_WRAPPER ?= $(CURDIR)/deploy/rustc-wrapper
 FILE ?= Cargo.lock
 PREFIX ?= /usr/local
 
-.PHONY: help setup setup-build build release programs dist install demo demo-migrate test test-all check fix simulate long matrices bench bench-long down
+.PHONY: help setup setup-build build release programs dist install demo demo-migrate test test-all check fix simulate simulate-broker long matrices bench bench-long down
 
 # Link-time optimisation takes minutes per binary.
 test test-all matrices: export CARGO_PROFILE_RELEASE_LTO ?= false
@@ -25,6 +25,7 @@ help:
 	@echo "make check              formatting, linters, documentation and Rust tests"
 	@echo "make fix                formats the code and applies clippy's fixes"
 	@echo "make simulate [ARGS=]   runs a Raft group under random faults in a deterministic simulation"
+	@echo "make simulate-broker    the same for whole clusters, against a model of what their users expect; takes ARGS"
 	@echo "make long [PART=]       three parts of up to an hour each: replication, soak, compatibility"
 	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
 	@echo "make bench [ARGS=...]   measures RaftMQ beside NATS, RocketMQ and Kafka (options: bench/README.md)"
@@ -88,6 +89,10 @@ fix: setup-build
 simulate: setup-build
 	@$(WITH_ENV) cargo build --workspace --example mqsim --locked
 	@$(WITH_ENV) exec "$$CARGO_TARGET_DIR/debug/examples/mqsim" $(or $(ARGS),search --time-limit 1m)
+
+simulate-broker: setup-build
+	@$(WITH_ENV) cargo build --profile simulation --package mq-sim --example mqsim --locked
+	@$(WITH_ENV) exec "$$CARGO_TARGET_DIR/simulation/examples/mqsim" $(or $(ARGS),search --time-limit 1m) --broker
 
 long:
 	@bash .ci/stages long$(if $(PART),-$(PART))

@@ -56,7 +56,15 @@ pub async fn search(options: &Options) -> ExitCode {
         .take_while(|number| *number == 0 || options.time_limit.is_none_or(|limit| started.elapsed() < limit))
         .map(async |number| {
             let cpu = free_cpus.borrow_mut().pop().expect("one for each job");
+            let began = Instant::now();
             let outcome = check(first.wrapping_add(number), cpu, options).await;
+            let outcome = outcome.map(|report| {
+                report.replacen(
+                    " passed: ",
+                    &format!(" passed: {:.1} s real, ", began.elapsed().as_secs_f64()),
+                    1,
+                )
+            });
             free_cpus.borrow_mut().push(cpu);
             outcome
         });

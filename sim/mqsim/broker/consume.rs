@@ -1,6 +1,6 @@
 //! The consumers' operations, and what all their styles share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mq_model::java::Position;
@@ -25,6 +25,8 @@ pub struct Consumer {
     restarts: u32,
     pub held: Vec<Held>,
     pub positions: BTreeMap<QueueId, Position>,
+    /// Its offsets in queues that were then restored or recreated.
+    pub stale_offsets: BTreeSet<(QueueId, usize)>,
     pub heartbeat_due: Millis,
     /// The locks of its predecessor expire by then.
     pub locked_until: Millis,
@@ -33,12 +35,13 @@ pub struct Consumer {
 
 impl Consumer {
     pub fn new(plan: &GroupPlan) -> Self {
-        let (held, positions) = Default::default();
+        let (held, positions, stale_offsets) = Default::default();
         Self {
             plan: plan.clone(),
             restarts: 0,
             held,
             positions,
+            stale_offsets,
             heartbeat_due: 0,
             locked_until: 0,
             failures_left: FAILURES_MAX,
@@ -57,6 +60,14 @@ impl Consumer {
     pub fn topics(&self) -> Vec<String> {
         let has_retries = matches!(self.plan.style, Style::Pop | Style::Push | Style::Orderly);
         self.plan.topics.iter().cloned().chain(has_retries.then(|| retry_topic(&self.plan.name))).collect()
+    }
+
+    /// Records that the queues of some topics now reuse their offsets.
+    pub fn outdate(&mut self, is_replaced: impl Fn(&str) -> bool) {
+        for (id, position) in self.positions.iter().filter(|(id, _)| is_replaced(&id.topic)) {
+            let offsets = position.consumed.into_iter().chain([position.next]);
+            self.stale_offsets.extend(offsets.map(|offset| (id.clone(), offset)));
+        }
     }
 
     pub fn pulls(&self, topic: &str) -> bool {

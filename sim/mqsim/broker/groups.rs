@@ -245,6 +245,8 @@ impl Run {
         for (id, letter) in &redriven {
             self.model().redriven(&(id.clone(), letter.offset as usize), &letter.topic, time)?;
         }
+        // An entry does not say for which group it is.
+        self.observe().await?;
         Ok(Some(redriven.len()))
     }
 }

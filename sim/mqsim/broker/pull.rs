@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use mq_model::java::{Position, level_delay, retry_level};
-use mq_model::{Checked, QueueId, require, retry_topic, violation};
+use mq_model::{Checked, Exception, QueueId, require, retry_topic, violation};
 use mq_protocol::message::{Record, record};
 use mq_remoting::{Frame, request, response};
 use serde_json::json;
 
+use super::consume::Consumer;
 use super::plan::{Style, TopicPlan};
 use super::wire::{Failure, frame};
 use super::{Outcome, Patience, Run, servers, verify_body};
@@ -228,10 +229,26 @@ impl Run {
         let (name, faults) = (self.consumers[consumer].plan.name.clone(), self.faults.client_faults);
         let is_sent =
             self.remoting((&self.consumers[consumer].client_id(), id.broker_group), commit).await.is_ok();
-        let is_certain =
-            follows_pull && is_sent && faults == self.faults.client_faults && !self.faults.is_disturbed;
+        let is_stale = self.may_look_stale(consumer, id, offset);
+        self.model.exceptions.extend(is_stale.then_some(Exception::StaleCommit));
+        let is_certain = follows_pull
+            && is_sent
+            && !is_stale
+            && faults == self.faults.client_faults
+            && !self.faults.is_disturbed;
         tracing::debug!(name, ?id, offset, is_certain, "commit");
         self.model().committed(&name, id, offset, is_certain);
+    }
+
+    /// Returns whether a lite pull consumer's commit could date from before a restore or the topic's recreation.
+    fn may_look_stale(&self, consumer: usize, id: &QueueId, offset: usize) -> bool {
+        let Consumer { plan, stale_offsets, .. } = &self.consumers[consumer];
+        let is_recreated =
+            self.copies.get(&(id.topic.clone(), id.broker_group)).is_some_and(|info| info.incarnation > 1);
+        let is_first = self.model.queue(id).is_some_and(|queue| !queue.has_offset(&plan.name));
+        let is_doubtful = stale_offsets.contains(&(id.clone(), offset))
+            || (is_first && (is_recreated || self.backup.is_some()));
+        plan.style == Style::LitePull && is_doubtful
     }
 
     /// Returns a failed message. If that fails too, Java sends a copy, and otherwise retries the message itself.

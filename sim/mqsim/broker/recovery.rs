@@ -97,6 +97,7 @@ impl Run {
                 self.model.queue(id).is_some_and(|queue| !queue.has_passed(&consumer.plan.name, next))
             };
             consumer.positions.retain(|id, position| is_kept(id, position.next));
+            consumer.outdate(|_| true);
         }
         self.backup = Some(backup);
         Ok(Some(String::new()))

@@ -202,10 +202,17 @@ impl Run {
     }
 
     async fn describe_name_servers(&mut self) -> Checked<String> {
+        let retired =
+            Vec::from_iter(self.plan.broker_groups.iter().filter(|name| !self.broker_groups.contains(name)));
         let describe = async |admin: &mq_client::admin::Admin| {
-            let (routes, mut groups, keys) =
+            let (routes, mut groups, mut keys) =
                 (admin.topic_routes().await?, admin.broker_groups().await?, admin.list_kv("").await?);
             groups.iter_mut().for_each(|group| group.lost = false);
+            if !retired.is_empty() {
+                // The name servers delete its keys in the background.
+                keys.entries.retain(|entry| !retired.iter().any(|name| entry.key.contains(**name)));
+                keys.revision = 0;
+            }
             Ok(format!("{routes:?} {groups:?} {keys:?}").replace("lost: true", "lost: false"))
         };
         self.must("read the name servers", describe).await

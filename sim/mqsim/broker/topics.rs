@@ -99,6 +99,7 @@ impl Run {
             }
         }
         self.model.topic_deleted(name);
+        self.consumers.iter_mut().for_each(|consumer| consumer.outdate(|topic| topic == name));
         self.producer.pending.retain(|pending| pending.topic.name != name);
         Ok(())
     }

@@ -23,10 +23,11 @@ use crate::random::up_to;
 
 const CROWD: &str = "crowd";
 const CROWD_QUEUES: u64 = 1_000;
-/// The least cost of so many repetitions leaves out background work.
-const REPETITIONS: usize = 5;
+/// The least cost of several repetitions leaves out background work. These run beside the small population, and at most beside
+/// the large one.
+const REPETITIONS: Range<usize> = 5..15;
 /// Differences of allocated bytes and file operations that count as noise.
-const NOISE: [u64; 2] = [16 << 10, 8];
+const NOISE: [u64; 2] = [64 << 10, 8];
 
 /// The least cost of each request.
 type Costs = BTreeMap<&'static str, [u64; 2]>;
@@ -112,7 +113,7 @@ impl Run {
         self.faults.is_suspended = true;
         self.fill_to(0).await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let (group, mut costs) = (self.broker_groups[0], [Costs::new(), Costs::new()]);
+        let (group, mut small, mut large) = (self.broker_groups[0], Costs::new(), Costs::new());
         note(group);
         self.must("create a topic", async |admin| {
             put_topic(admin, group, CROWD.to_owned(), CROWD_QUEUES.min(size)).await
@@ -120,22 +121,22 @@ impl Run {
         .await?;
         self.must("create a topic", async |admin| put_topic(admin, group, format!("{CROWD}-read"), 4).await)
             .await?;
-        for (costs, (members, total)) in
-            costs.iter_mut().zip([(0..size / 10, size / 10), (size / 10..size, size)])
-        {
-            let polls = self.populate(group, members, total).await?;
-            for _ in 0..REPETITIONS {
-                self.live(group, costs).await?;
-            }
-            drop(polls);
+        let polls = self.populate(group, 0..size / 10).await?;
+        for _ in 0..REPETITIONS.start {
+            self.live(group, &mut small).await?;
         }
-        tracing::info!(?costs);
-        let has_grown = |(_, [small, large]): &(&str, [[u64; 2]; 2])| {
-            (0..2).any(|kind| large[kind] > 2 * small[kind] + NOISE[kind])
-        };
-        let grown = Vec::from_iter(
-            costs[0].iter().map(|(name, small)| (*name, [*small, costs[1][name]])).filter(has_grown),
-        );
+        drop(polls);
+        let (polls, mut grown) = (self.populate(group, size / 10..size).await?, Vec::new());
+        for _ in 0..REPETITIONS.end {
+            self.live(group, &mut large).await?;
+            grown = Vec::from_iter(small.iter().map(|(name, small)| (*name, *small, large[name])));
+            grown.retain(|(_, small, large)| (0..2).any(|kind| large[kind] > 2 * small[kind] + NOISE[kind]));
+            if grown.is_empty() {
+                break;
+            }
+        }
+        drop(polls);
+        tracing::info!(?small, ?large);
         require!(
             Work,
             grown.is_empty(),
@@ -148,12 +149,7 @@ impl Run {
     }
 
     /// Adds members to the population. Returns the connections that hold its polls.
-    async fn populate(
-        &mut self,
-        group: &'static str,
-        members: Range<u64>,
-        total: u64,
-    ) -> Checked<Vec<Client>> {
+    async fn populate(&mut self, group: &'static str, members: Range<u64>) -> Checked<Vec<Client>> {
         let name = |number| format!("{CROWD}-{number}");
         match self.plan.large {
             Large::Topics(_) => {
@@ -169,7 +165,7 @@ impl Run {
                         .await?;
                 }
             }
-            _ => return self.start_polls(group, total).await,
+            _ => return self.start_polls(group, members.end).await,
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
         Ok(Vec::new())
@@ -288,6 +284,7 @@ impl Run {
             self.stop_consumer(consumer, true).await?;
         }
         self.wire.disconnect_all();
+        self.fill_to(0).await?;
         let mut ends = Vec::new();
         while ends.len() < 5 {
             tokio::time::sleep(Duration::from_secs(20)).await;

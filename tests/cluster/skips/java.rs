@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+pub use mq_model::java::Position;
 use mq_protocol::message::{Record, record};
 use mq_remoting::{Client, Frame, request, response};
 use mq_tests::{TIMEOUT, wait_for};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::model::QueueId;
+use super::QueueId;
 use super::node::{Node, TOPIC, number};
 
 const FLAG_COMMIT: u32 = 1;
@@ -25,19 +26,10 @@ pub enum Style {
     LitePull,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub struct Position {
-    pub next: usize,
-    /// The value in the client's offset store.
-    pub consumed: Option<usize>,
-}
-
 /// A pull that was not redirected.
 pub struct Pulled {
     pub offsets: Range<usize>,
     pub numbers: Vec<u64>,
-    /// The commit that the request carried.
-    pub commit: Option<usize>,
 }
 
 pub struct JavaConsumer<'a> {
@@ -126,9 +118,8 @@ impl<'a> JavaConsumer<'a> {
     }
 
     fn try_pull(&mut self, id: QueueId, batch: u8) -> Option<Pulled> {
-        let (Position { next: offset, mut consumed }, is_push) =
-            (self.position(id), self.style == Style::Push);
-        let commit = consumed.filter(|offset| is_push && *offset > 0);
+        let (position, is_push) = (self.position(id), self.style == Style::Push);
+        let (offset, commit) = (position.next, position.carried_commit(is_push));
         let pull = match self.style {
             Style::Push => self
                 .request(request::PULL_MESSAGE, id)
@@ -146,24 +137,20 @@ impl<'a> JavaConsumer<'a> {
             Some(self.call(id.0, pull.clone())).filter(|reply| reply.code != response::NO_PERMISSION)
         });
         let next = reply.number("nextBeginOffset").unwrap_or_else(|_| panic!("failed to pull: {reply:?}"));
-        let (mut rest, mut numbers) = (&reply.body[..], Vec::new());
+        let (mut rest, mut numbers, mut last) = (&reply.body[..], Vec::new(), None);
         while !rest.is_empty() {
             let (first, others) = rest.split_at(record::total_size(rest).expect("a complete record"));
             let record = Record::parse(first).expect("a valid record");
             numbers.push(number(record.body));
-            (consumed, rest) = (Some(record.queue_offset as usize + 1), others);
+            (last, rest) = (Some(record.queue_offset as usize), others);
         }
-        // A lite pull consumer keeps committing its old offset until it gets a message.
-        if is_push && numbers.is_empty() {
-            consumed = Some(next);
-        }
-        self.positions.insert(id, Position { next, consumed });
+        self.positions.insert(id, position.after_pull(is_push, next, last));
         let is_moved = reply.code == response::PULL_OFFSET_MOVED;
         if is_push && is_moved {
             self.commit(id);
             self.positions.remove(&id);
         }
-        (!is_moved).then_some(Pulled { offsets: offset..next, numbers, commit })
+        (!is_moved).then_some(Pulled { offsets: offset..next, numbers })
     }
 
     /// Sends the periodic one-way commit, and returns its offset.

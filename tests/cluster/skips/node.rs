@@ -5,14 +5,12 @@ use std::path::{Path, PathBuf};
 use mq_remoting::{Client, Frame, request, response};
 use mq_tests::{Cluster, CommandExt, TIMEOUT, block_on, read, wait_for, wait_until, write};
 
-use super::model::{Message, QueueId};
+use super::QueueId;
 use crate::backup::registered;
 use crate::recovery::server;
 
-pub const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 /// The backup fixture has this topic too.
 pub const TOPIC: &str = "plain";
-pub const TAG: &str = "wanted";
 pub const SEGMENT_BYTES: usize = 64 << 10;
 const BODY_BYTES: usize = 12 << 10;
 const NODES: [&str; 2] = ["n1", "b1"];
@@ -94,9 +92,8 @@ impl Node {
     }
 
     /// Sends a message whose key and body are its number, and returns its queue offset.
-    pub fn send(&self, (group, queue): QueueId, Message { number, matches }: Message) -> usize {
-        let tag = if matches { TAG } else { "other" };
-        let properties = format!("TAGS\u{1}{tag}\u{2}KEYS\u{1}{number}\u{2}UNIQ_KEY\u{1}{number:032X}\u{2}");
+    pub fn send(&self, (group, queue): QueueId, number: u64) -> usize {
+        let properties = format!("KEYS\u{1}{number}\u{2}UNIQ_KEY\u{1}{number:032X}\u{2}");
         let header = Frame::request(request::SEND_MESSAGE_V2).with("a", "producers").with("b", TOPIC);
         let header = header.with("e", queue).with("f", 0).with("g", 0).with("h", 0).with("i", properties);
         let send = header.with_body(number.to_string() + &" ".repeat(BODY_BYTES));

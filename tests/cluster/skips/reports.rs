@@ -1,4 +1,4 @@
-//! Compares the model with `consumerProgress`, the metric and `explain`.
+//! Checks `consumerProgress`, the metric and `explain`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use mq_tests::{CommandExt, TIMEOUT};
 use serde_json::Value;
 
-use super::model::{Balance, Entry, Fate};
 use super::node::{Node, TOPIC};
 use crate::array;
 use crate::messages::http_get;
@@ -26,20 +25,15 @@ pub fn text(value: &Value) -> &str {
     value.as_str().expect("a string")
 }
 
-fn expected(balances: &[Balance]) -> Figures {
+fn expected(groups: &[&str], restore_skips: usize) -> Figures {
     let mut figures = Figures::new();
-    for balance @ Balance { group, .. } in balances {
-        for ((broker_group, reason), count) in &balance.skipped {
-            figures.insert(format!("{group}: metric for {reason} in {broker_group}"), *count);
-        }
-        if balance.subscribed {
-            figures.extend(
-                REASONS.map(|reason| (format!("{group}: skipped by {reason}"), balance.skipped_by(reason))),
-            );
-            for ((broker_group, id), queue) in &balance.queues {
-                figures.insert(format!("{group}: lag in {broker_group}:{id}"), queue.lag());
-            }
-        }
+    for group in groups {
+        let count = |reason| if reason == "restore" { restore_skips } else { 0 };
+        figures.extend(REASONS.map(|reason| (format!("{group}: skipped by {reason}"), count(reason))));
+        figures.extend(
+            (restore_skips > 0).then(|| (format!("{group}: metric for restore in broker-a"), restore_skips)),
+        );
+        figures.insert(format!("{group}: lag in broker-a:0"), 0);
     }
     figures
 }
@@ -74,45 +68,22 @@ fn reported(node: &Node) -> Figures {
     figures
 }
 
-/// Waits until the lag and the skip counts equal the model's. Metrics are sampled, and subscriptions spread in the background.
-pub fn assert_figures(node: &Node, balances: &[Balance]) {
-    let (expected, deadline) = (expected(balances), Instant::now() + TIMEOUT);
-    loop {
-        let reported = reported(node);
-        if reported == expected {
-            return;
-        }
-        let pairs = expected
-            .keys()
-            .chain(reported.keys())
-            .map(|name| (name, (expected.get(name), reported.get(name))));
-        let differences: BTreeMap<_, _> = pairs.filter(|(_, (model, broker))| model != broker).collect();
-        assert!(Instant::now() < deadline, "(model, broker) differ: {differences:?}");
+/// Waits until exactly these groups subscribe, with no lag in the only queue. Metrics are sampled.
+pub fn assert_caught_up(node: &Node, groups: &[&str], restore_skips: usize) {
+    let (expected, deadline) = (expected(groups, restore_skips), Instant::now() + TIMEOUT);
+    while reported(node) != expected && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(250));
     }
+    assert_eq!(reported(node), expected);
 }
 
-/// Checks the explanation of a message that is still stored.
-pub fn assert_explained(node: &Node, balance: &Balance, entry: &Entry) {
-    let Balance { group, filters, .. } = balance;
-    let report = node.admin(&format!("explain -t {TOPIC} -g {group} -k {}", entry.message.number)).json();
+/// Checks the explanation of a stored message that the group has passed.
+pub fn assert_passed(node: &Node, group: &str, number: u64, skip_reason: Option<&str>) {
+    let report = node.admin(&format!("explain -t {TOPIC} -g {group} -k {number}")).json();
     let [message] = array(&report["messages"]) else { panic!("not one message: {report}") };
-    let (state, reason) = (text(&message["state"]), message["skip_reason"].as_str());
-    let is_filtered = state == "filtered_out" && *filters && !entry.message.matches;
-    let agrees = match entry.fate {
-        _ if state == "dead_lettered" => entry.has_dead_letter,
-        Fate::Owed | Fate::Pulled => matches!(state, "waiting" | "no_consumer") || is_filtered,
-        Fate::InFlight(_) => state == "in_flight",
-        Fate::Acknowledged | Fate::FilteredOut | Fate::NotOwed => {
-            let is_older = state == "before_start" && balance.is_before_subscription(entry.message);
-            state == "acknowledged_or_skipped" || is_filtered || is_older
-        }
-        Fate::Skipped(_) => state == "acknowledged_or_skipped",
-        Fate::DeadLettered => false,
-    };
-    let expected = if let Fate::Skipped(reason) = entry.fate { Some(reason) } else { None };
-    assert!(
-        agrees && (reason == expected || state == "dead_lettered"),
-        "{group}: the model has {entry:?}, but the broker explains {message}"
+    assert_eq!(
+        (text(&message["state"]), message["skip_reason"].as_str()),
+        ("acknowledged_or_skipped", skip_reason),
+        "{report}"
     );
 }

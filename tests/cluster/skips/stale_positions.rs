@@ -9,11 +9,11 @@ use mq_protocol::v2;
 use mq_tests::{CommandExt, TIMEOUT, command, wait_until};
 use tokio::runtime::Runtime;
 
+use super::QueueId;
 use super::grpc::GrpcConsumer;
 use super::java::{JavaConsumer, Position, Style};
-use super::model::{Balance, Entry, Fate, Message, Queue, QueueId};
 use super::node::{Node, SEGMENT_BYTES, TOPIC, number};
-use super::reports::{assert_explained, assert_figures, count};
+use super::reports::{assert_caught_up, assert_passed, count};
 use crate::backup::fixture::unpack;
 use crate::recovery::{discard_log, server};
 
@@ -32,7 +32,7 @@ fn start() -> Node {
 
 /// Returns the new end of the queue.
 fn send(node: &Node, numbers: RangeInclusive<u64>) -> usize {
-    numbers.fold(0, |_, number| node.send(QUEUE, Message { number, matches: true }) + 1)
+    numbers.fold(0, |_, number| node.send(QUEUE, number) + 1)
 }
 
 /// Polls until the last of `expected` arrives, and asserts that exactly those did.
@@ -107,11 +107,7 @@ fn check_recovery<T>(node: &Node, save: impl FnOnce() -> T, recover: impl FnOnce
     assert_eq!(send(node, NEW), 25);
     assert_eq!(raw.commit(QUEUE, 20).expect_err("a stale commit").code(), v2::Code::IllegalOffset);
     read(NEW);
-    assert_figures(node, &["rust", "raw", "push", "lite"].map(caught_up));
-}
-
-fn caught_up(group: &'static str) -> Balance {
-    Balance { group, subscribed: true, queues: [(QUEUE, Queue::default())].into(), ..Balance::default() }
+    assert_caught_up(node, &["rust", "raw", "push", "lite"], 0);
 }
 
 #[test]
@@ -173,7 +169,7 @@ fn a_consumer_that_was_rewound_after_the_backup_continues_its_replay() {
     for (group, consumer) in &mut consumers {
         assert_reads(group, 104..=114, || poll_java(consumer));
     }
-    assert_figures(&node, &["push", "lite"].map(caught_up));
+    assert_caught_up(&node, &["push", "lite"], 0);
 }
 
 #[test]
@@ -341,13 +337,10 @@ fn a_consumer_that_insists_on_its_position_skips_with_the_reason_restore() {
     lite.positions.insert(QUEUE, Position { next: 20, consumed: Some(20) });
     assert_reads("lite", 220..=224, || poll_java(&mut lite));
 
-    let balances = ["raw", "lite"]
-        .map(|group| Balance { skipped: [((QUEUE.0, "restore"), 9)].into(), ..caught_up(group) });
-    assert_figures(&node, &balances);
+    assert_caught_up(&node, &["raw", "lite"], 9);
     for number in [210, 211, 219, 220] {
-        let fate = if (211..220).contains(&number) { Fate::Skipped("restore") } else { Fate::Acknowledged };
-        let entry = Entry { message: Message { number, matches: true }, fate, has_dead_letter: false };
-        balances.iter().for_each(|balance| assert_explained(&node, balance, &entry));
+        let reason = (211..220).contains(&number).then_some("restore");
+        ["raw", "lite"].into_iter().for_each(|group| assert_passed(&node, group, number, reason));
     }
 }
 

@@ -191,8 +191,13 @@ impl Model {
         let places = self.messages[&number].1.iter().filter(|(id, _)| id.broker_group == broker_group);
         let rank = |place: &Place| {
             let time = self.exhausted_at(group, place)?;
-            let is_seen = matches!(self.slot(group, place)?.fate, Fate::InFlight(_));
-            Some((time > self.now + CLOCK_TOLERANCE, !is_seen, time, place.clone()))
+            let doubt = match self.slot(group, place)? {
+                Slot { fate: Fate::InFlight(lease), is_forwarded, .. } => {
+                    u8::from(!(lease.is_last || *is_forwarded))
+                }
+                _ => 2,
+            };
+            Some((time > self.now + CLOCK_TOLERANCE, doubt, time, place.clone()))
         };
         let Some((_, _, time, place)) = places.clone().filter_map(rank).min() else {
             let slots = Vec::from_iter(places.map(|place| (place, self.slot(group, place))));

@@ -16,6 +16,7 @@ macro_rules! exceptions {
 exceptions! {
     DeletedUnread = "deletes old messages whether or not they were consumed";
     DroppedCommit = "can be dropped in a failover or an overload";
+    StaleCommit = "one-way commit is ignored while it could be from before";
     UnseenAttempt = "An attempt counts even if the application never saw the message";
     RepeatedSendBack = "The broker stores a [repeated send-back]";
     UncountedSeek = "a seek past older messages is not counted";

@@ -56,7 +56,7 @@ impl Model {
                 );
                 continue;
             };
-            let is_counted = !matches!(entry.cause, Cause::Retry(count) if count != retries);
+            let is_counted = !matches!(entry.cause, Cause::Retry(_)) || self.has_retry(number, retries);
             let is_right = is_for && is_counted && entry.number.is_none_or(|own| own == number);
             require!(
                 Balance,
@@ -80,6 +80,14 @@ impl Model {
             fates.into_iter().for_each(|(place, fate)| self.change(name, &place).fate = fate);
         }
         order
+    }
+
+    /// Returns whether a message has had this retry, or waits for it. After a reset, two can arrive in either order.
+    fn has_retry(&self, number: u64, count: u32) -> bool {
+        let places = self.messages.get(&number).into_iter().flat_map(|(_, places)| places);
+        let stored = places.filter_map(|(id, at)| Some(&self.queue(id)?.entries[*at].cause));
+        let pending = self.promises.get(&number).into_iter().flatten().map(|promise| &promise.cause);
+        stored.chain(pending).any(|cause| *cause == Cause::Retry(count))
     }
 
     /// Checks the messages, by offset, that a group without a subscription or filter has read in `offsets`.

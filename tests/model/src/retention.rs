@@ -142,7 +142,11 @@ impl Model {
         });
         let oldest = oldest.min();
         let needed = oldest.as_ref().map_or(log.end, |oldest| oldest.0);
-        let pinned = self.pinned(log.broker_group, needed);
+        // A needed entry keeps its segment, with the pointers in it.
+        let pinned = self.pinned(
+            log.broker_group,
+            if oldest.is_some() { needed.saturating_sub(log.segment_size) } else { needed },
+        );
         require!(
             Space,
             needed.saturating_sub(log.start) <= 2 * (pinned + log.segment_size),
@@ -156,7 +160,8 @@ impl Model {
 
     /// Fails while a log keeps much of what is below `offset`, which the age or size rule covers.
     pub fn check_expired(&self, log: Log, offset: u64) -> Checked {
-        let pinned = self.pinned(log.broker_group, offset);
+        // A pointer stays for as long as anything else in its segment.
+        let pinned = self.pinned(log.broker_group, offset.saturating_sub(log.segment_size));
         let held = if pinned > 0 { ((log.end - log.start) / 4).max(2 * pinned) } else { 0 };
         require!(
             Space,

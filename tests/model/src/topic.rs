@@ -158,6 +158,10 @@ impl Queue {
         })
     }
 
+    pub fn has_offset(&self, group: &str) -> bool {
+        self.readers.get(group).is_some_and(|reader| reader.has_offset)
+    }
+
     /// Returns whether a group has settled a retained entry at or after `offset`, or may have.
     pub fn has_passed(&self, group: &str, offset: usize) -> bool {
         let mut slots =
