@@ -23,6 +23,8 @@ const WAITS_MAX: u32 = 20;
 pub struct Consumer {
     pub plan: GroupPlan,
     restarts: u32,
+    /// An operator has ended a subscription, and it has not run since.
+    pub is_retired: bool,
     pub held: Vec<Held>,
     pub positions: BTreeMap<QueueId, Position>,
     /// Its offsets in queues that were then restored or recreated.
@@ -39,6 +41,7 @@ impl Consumer {
         Self {
             plan: plan.clone(),
             restarts: 0,
+            is_retired: false,
             held,
             positions,
             stale_offsets,
@@ -113,6 +116,7 @@ impl Run {
 
     /// Creates the group if necessary, and sends the heartbeats that are due.
     pub(super) async fn join(&mut self, index: usize) -> Checked {
+        self.consumers[index].is_retired = false;
         self.create_group(index).await?;
         let consumer = &self.consumers[index];
         let (name, topics) = (consumer.plan.name.clone(), consumer.topics());
@@ -180,10 +184,12 @@ impl Run {
         }
     }
 
-    /// Lets all groups catch up, including those that read the dead letters of others.
+    /// Lets all applications catch up that are not retired.
     pub(super) async fn consume_everything(&mut self, except: Option<usize>) -> Checked {
         for consumer in (0..self.consumers.len()).filter(|consumer| Some(*consumer) != except) {
-            self.consume_all(consumer).await?;
+            if !self.consumers[consumer].is_retired {
+                self.consume_all(consumer).await?;
+            }
         }
         Ok(())
     }
@@ -259,6 +265,7 @@ impl Run {
 
     /// Ends all transactions, lets everything fall due, and consumes it.
     pub(super) async fn finish(&mut self) -> Outcome {
+        self.consumers.iter_mut().for_each(|consumer| consumer.is_retired = false);
         self.end_some(usize::MAX).await?;
         self.skip_to(self.model.last_due(None).unwrap_or(0)).await?;
         self.audit(true).await?;

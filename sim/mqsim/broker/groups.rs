@@ -114,6 +114,7 @@ impl Run {
         let Some((consumer, name, topic)) = self.any_subscription() else { return Ok(None) };
         note(&format!("{name} from {topic}"));
         self.stop_consumer(consumer, true).await?;
+        self.consumers[consumer].is_retired = true;
         for broker_group in self.broker_groups.clone() {
             let request = EndSubscriptionRequest {
                 group: broker_group.to_owned(),
@@ -143,6 +144,7 @@ impl Run {
     pub(super) async fn remove_group(&mut self, consumer: usize, with_topics: bool) -> Checked {
         let name = self.consumers[consumer].plan.name.clone();
         self.stop_consumer(consumer, true).await?;
+        self.consumers[consumer].is_retired = true;
         for broker_group in self.broker_groups.clone() {
             let request = DeleteSubscriptionGroupRequest {
                 group: broker_group.to_owned(),

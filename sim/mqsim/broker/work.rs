@@ -199,10 +199,8 @@ impl Run {
     /// Runs the life of a small application, from the creation of its topic to its deletion.
     async fn live(&mut self, group: &'static str, costs: &mut Costs) -> Checked {
         let (name, admin) = (format!("{CROWD}-probe-{}", self.dice.below(1 << 40)), self.admin.clone());
-        let (failed, own) = (
-            |error: AdminError| violation!(Progress, "an operator's request fails: {error}"),
-            || (group.to_owned(), name.clone(), name.clone()),
-        );
+        let failed = |error: AdminError| violation!(Progress, "an operator's request fails: {error}");
+        let own = || (group.to_owned(), name.clone(), name.clone());
         measure(costs, "create a topic", put_topic(&admin, group, name.clone(), 4)).await.map_err(failed)?;
         let send = frame(request::SEND_MESSAGE_V2)
             .with("a", CROWD)

@@ -111,7 +111,7 @@ impl Model {
             let slot = self.slot(group, &delivery.place);
             require!(
                 Balance,
-                slot.is_none_or(Slot::is_settled),
+                slot.is_none_or(|slot| slot.is_settled() || slot.fate == Fate::Optional),
                 "{group} settled {slot:?} with the old {delivery:?}"
             );
         }
@@ -199,14 +199,22 @@ impl Model {
             };
             Some((time > self.now + CLOCK_TOLERANCE, doubt, time, place.clone()))
         };
-        let Some((_, _, time, place)) = places.clone().filter_map(rank).min() else {
+        let mut candidates = Vec::from_iter(places.clone().filter_map(rank));
+        candidates.sort();
+        let Some((is_early, doubt, time, place)) = candidates.first().cloned() else {
             let slots = Vec::from_iter(places.map(|place| (place, self.slot(group, place))));
             return Err(violation!(
                 Balance,
                 "nothing explains {group}'s dead letter of message {number}: {slots:?}"
             ));
         };
-        self.change(group, &place).fate = Fate::Settled(Outcome::DeadLettered);
+        candidates.retain(|(is_also_early, ..)| *is_also_early == is_early);
+        if doubt == 0 || candidates.len() == 1 {
+            self.change(group, &place).fate = Fate::Settled(Outcome::DeadLettered);
+        } else {
+            // After lost responses, it can stand for any of the message's entries.
+            candidates.iter().for_each(|(.., place)| self.change(group, place).fate = Fate::Optional);
+        }
         Ok(time)
     }
 

@@ -85,7 +85,7 @@ pub enum Outcome {
 pub enum Fate {
     #[default]
     Owed,
-    /// The group may get it or pass it, as it is older than the subscription.
+    /// The group may get it or pass it, as it is older than the subscription or may be a dead letter.
     Optional,
     InFlight(Lease),
     /// A pull has returned it or filtered it out, and no commit has followed.
