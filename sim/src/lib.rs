@@ -54,6 +54,7 @@ pub fn progress() -> Progress {
 }
 
 /// Returns whether the simulator's own code is running, as opposed to the program's.
+#[doc(hidden)]
 pub fn is_in_simulator() -> bool {
     kernel::is_running()
 }

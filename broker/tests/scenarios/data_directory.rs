@@ -143,7 +143,9 @@ async fn replace_each_file(backend: Backend, segment_size: u64) {
 
 #[tokio::test]
 async fn a_new_data_directory_survives_a_power_cut_with_all_its_parents() {
-    let (fs, config) = (mq_store::fs::CrashingFs::new(), dev_config("/nonexistent/mq/data".as_ref()));
+    let (fs, mut config) = (mq_store::fs::CrashingFs::new(), dev_config("/nonexistent/mq/data".as_ref()));
+    // A generated certificate is read from the real file system.
+    config.tls.mode = mq_broker::tls::TlsMode::Off;
     let deps = Deps { fs: std::sync::Arc::new(fs.clone()), backend: Backend::Memory, ..deps() };
     let broker = Broker::start(config.clone(), deps, Shutdown::new()).await.expect("starts");
     for seed in 0..16 {

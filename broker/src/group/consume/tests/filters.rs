@@ -115,34 +115,39 @@ async fn skipped_retry_is_dead_lettered_and_unblocks_its_queue() {
 /// `Aa` and `BB` have the same hash, so the first selection fills its batch with messages that it then has to skip.
 #[tokio::test]
 async fn poll_that_ends_while_it_skips_messages_hides_none() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    let node = Node::with_topic(dir.path(), 1).await;
-    let tags = ["BB", "other", "BB", "Aa", "other", "other", "Aa", "other"];
-    node.send(tags.into_iter().zip(0..).map(|(tag, offset)| (0, tag, offset.to_string()))).await;
     let filter = Filter::parse("Aa", false).expect("a tag filter");
     let pop = |poll_ms| Receive { filter: filter.clone(), batch: 2, ..poll(poll_ms) };
-
+    let tags = ["BB", "other", "BB", "Aa", "other", "other", "Aa", "other"];
     let until = deadline();
-    let late = loop {
+    loop {
+        assert!(Instant::now() < until, "no poll ended while it skipped");
+        let dir = tempfile::tempdir().expect("temp dir");
+        let node = Node::with_topic(dir.path(), 1).await;
+        node.send(tags.into_iter().zip(0..).map(|(tag, offset)| (0, tag, offset.to_string()))).await;
+
         let request = pop(200);
-        let mut popping = std::pin::pin!(node.consumer.receive_remoting(&request, None));
-        // The runtime has one thread, so the pop sees its commit only when it is polled again.
+        let mut popping = Box::pin(node.consumer.receive_remoting(&request, None));
         let outcome = match futures::poll!(&mut popping) {
             std::task::Poll::Ready(outcome) => outcome,
             std::task::Poll::Pending => {
                 tokio::time::sleep(Duration::from_millis(200)).await;
-                popping.await
+                popping.as_mut().await
             }
         };
+        drop(popping);
         match outcome {
             // Nothing was proposed; see `Node::propose`.
-            Err(BrokerError::NotLeader { .. }) if Instant::now() < until => tokio::task::yield_now().await,
-            outcome => break outcome.expect("popped"),
+            Err(BrokerError::NotLeader { .. }) => {}
+            Err(error) => panic!("{error}"),
+            // Raft has its own threads, and can commit the skip before the pop first yields.
+            Ok(early) if !early.deliveries.is_empty() => assert_eq!(early.deliveries.len(), 2),
+            Ok(late) => {
+                assert_eq!(late.remaining, 5);
+                let delivered = node.receive(pop(NEVER_MS)).await;
+                assert_eq!(bodies(&delivered), ["3", "6"], "neither is in flight");
+                return node.stop().await;
+            }
         }
-    };
-    assert_eq!((late.deliveries.len(), late.remaining), (0, 5));
-
-    let delivered = node.receive(pop(NEVER_MS)).await;
-    assert_eq!(bodies(&delivered), ["3", "6"], "neither is in flight");
-    node.stop().await;
+        node.stop().await;
+    }
 }
