@@ -16,7 +16,8 @@ pub(super) type Position = (u64, ItemId);
 pub(super) struct CheckBackoff {
     /// The postponed topic ids, each with the earliest check time among its skipped half messages.
     topics: BTreeMap<u32, Option<u64>>,
-    /// For each topic, the last position and the highest id for which an attempt has found no producer.
+    /// For each topic of this backoff or the previous one, the last position and the highest id for which an attempt has found
+    /// no producer.
     attempted: BTreeMap<u32, (Position, ItemId)>,
     /// When the backoff ends. All topics share it, because one rescan is cheaper than one per topic.
     until: Option<Instant>,
@@ -60,6 +61,7 @@ impl CheckBackoff {
             self.expires_at = None;
         }
         if elapsed {
+            self.attempted.retain(|topic_id, _| self.topics.contains_key(topic_id));
             self.topics.clear();
             self.until = None;
         }
@@ -137,5 +139,16 @@ mod tests {
         );
         assert!(backoff.until().is_none() && backoff.should_check(&half(2, 30), at(50), 1_011, AGE));
         assert_eq!(backoff.begin_scan(start + Duration::from_secs(10), 5_000), None);
+    }
+
+    #[test]
+    fn a_topic_that_is_no_longer_postponed_is_forgotten() {
+        let (now, mut backoff) = (Instant::now(), CheckBackoff::default());
+        for topic in 1..100 {
+            backoff.add(0, at(70), now);
+            backoff.add(topic, at(70), now);
+            backoff.begin_scan(now, 100);
+        }
+        assert_eq!(Vec::from_iter(backoff.attempted.into_keys()), [0, 99]);
     }
 }
