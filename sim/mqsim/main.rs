@@ -46,6 +46,8 @@ enum Command {
     },
     /// Runs many seeds, each in its own process.
     Search(campaign::Options),
+    /// Lists the operations of the broker model.
+    Operations,
 }
 
 /// What one run simulates.
@@ -82,6 +84,10 @@ fn main() -> ExitCode {
     }
     match command {
         Command::Search(options) => campaign::search(&options),
+        Command::Operations => {
+            broker::operation_names().for_each(print_line);
+            ExitCode::SUCCESS
+        }
         Command::Run { seed, broker, steps, trace } => {
             let target = Target { seed, broker, steps };
             trace::install(trace.unwrap_or_default());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mq_client::admin::{AdminError, Scope};
+use mq_client::admin::{Admin, AdminError, Scope};
 use mq_model::{Checked, Group, Place, QueueId, dead_letter_topic, require, retry_topic, violation};
 use mq_protocol::cluster::reset_offset_request::To;
 use mq_protocol::cluster::{
@@ -13,6 +13,11 @@ use mq_protocol::cluster::{
 use super::plan::{GroupPlan, Style};
 use super::topics::cause;
 use super::{Outcome, Run, note, servers};
+
+pub async fn delete_group(admin: &Admin, group: impl Into<String>, name: String) -> Result<(), AdminError> {
+    let request = DeleteSubscriptionGroupRequest { group: group.into(), name, ..Default::default() };
+    admin.delete_subscription_group(request).await.map(drop)
+}
 
 impl Run {
     /// Creates a consumer's group unless it exists, in all broker groups or in one.
@@ -115,18 +120,15 @@ impl Run {
         note(&format!("{name} from {topic}"));
         self.stop_consumer(consumer, true).await?;
         self.consumers[consumer].is_retired = true;
-        for broker_group in self.broker_groups.clone() {
-            let request = EndSubscriptionRequest {
-                group: broker_group.to_owned(),
-                consumer_group: name.clone(),
-                topic: topic.clone(),
-                ..Default::default()
-            };
-            match self.operate(async |admin| admin.end_subscription(request.clone()).await).await? {
-                Ok(_) | Err(AdminError::NotFound(_)) => {}
-                Err(error) => return Err(violation!(Progress, "failed to unsubscribe: {error}")),
-            }
-        }
+        let request = EndSubscriptionRequest {
+            consumer_group: name.clone(),
+            topic: topic.clone(),
+            ..Default::default()
+        };
+        self.delete_everywhere(&format!("{name}'s subscription"), async |admin, group| {
+            admin.end_subscription(EndSubscriptionRequest { group, ..request.clone() }).await
+        })
+        .await?;
         self.model.unsubscribed(&name, &topic);
         Ok(Some(String::new()))
     }
@@ -145,17 +147,8 @@ impl Run {
         let name = self.consumers[consumer].plan.name.clone();
         self.stop_consumer(consumer, true).await?;
         self.consumers[consumer].is_retired = true;
-        for broker_group in self.broker_groups.clone() {
-            let request = DeleteSubscriptionGroupRequest {
-                group: broker_group.to_owned(),
-                name: name.clone(),
-                ..Default::default()
-            };
-            match self.operate(async |admin| admin.delete_subscription_group(request.clone()).await).await? {
-                Ok(_) | Err(AdminError::NotFound(_)) => {}
-                Err(error) => return Err(violation!(Progress, "failed to delete {name}: {error}")),
-            }
-        }
+        self.delete_everywhere(&name, async |admin, group| delete_group(admin, group, name.clone()).await)
+            .await?;
         self.observe().await?;
         self.model.group_deleted(&name);
         for topic in [retry_topic(&name), dead_letter_topic(&name)] {

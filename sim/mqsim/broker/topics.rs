@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mq_client::admin::{AdminError, DrainOptions, OperationError, RetireOptions, Scope};
+use mq_client::admin::{Admin, AdminError, DrainOptions, OperationError, RetireOptions, Scope};
 use mq_model::{Checked, require, violation};
 use mq_protocol::MessageType;
 use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest};
@@ -13,6 +13,10 @@ use super::{Outcome, PATIENCE, Run, note};
 pub fn cause(error: OperationError) -> AdminError {
     tracing::info!(%error);
     error.cause().clone()
+}
+
+pub async fn delete_topic(admin: &Admin, group: impl Into<String>, name: String) -> Result<(), AdminError> {
+    admin.delete_topic(DeleteTopicRequest { group: group.into(), name, ..Default::default() }).await.map(drop)
 }
 
 impl Run {
@@ -87,17 +91,8 @@ impl Run {
     }
 
     pub(super) async fn delete_topic(&mut self, name: &str) -> Checked {
-        for broker_group in self.broker_groups.clone() {
-            let request = DeleteTopicRequest {
-                group: broker_group.to_owned(),
-                name: name.to_owned(),
-                ..Default::default()
-            };
-            match self.operate(async |admin| admin.delete_topic(request.clone()).await).await? {
-                Ok(_) | Err(AdminError::NotFound(_)) => {}
-                Err(error) => return Err(violation!(Progress, "failed to delete {name}: {error}")),
-            }
-        }
+        self.delete_everywhere(name, async |admin, group| delete_topic(admin, group, name.to_owned()).await)
+            .await?;
         self.model.topic_deleted(name);
         self.consumers.iter_mut().for_each(|consumer| consumer.outdate(|topic| topic == name));
         self.producer.pending.retain(|pending| pending.topic.name != name);

@@ -277,4 +277,19 @@ impl Run {
     ) -> Checked<T> {
         self.operate(request).await?.map_err(|error| violation!(Progress, "failed to {what}: {error}"))
     }
+
+    /// Runs a deletion in each broker group, whether or not that has the object.
+    pub(super) async fn delete_everywhere<T>(
+        &mut self,
+        what: &str,
+        request: impl AsyncFn(&Admin, String) -> Result<T, AdminError>,
+    ) -> Checked {
+        for broker_group in self.broker_groups.clone() {
+            match self.operate(async |admin| request(admin, broker_group.to_owned()).await).await? {
+                Ok(_) | Err(AdminError::NotFound(_)) => {}
+                Err(error) => return Err(violation!(Progress, "failed to delete {what}: {error}")),
+            }
+        }
+        Ok(())
+    }
 }

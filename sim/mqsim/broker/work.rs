@@ -9,14 +9,15 @@ use mq_client::admin::{Admin, AdminError};
 use mq_model::{Checked, require, violation};
 use mq_protocol::cluster::reset_offset_request::To;
 use mq_protocol::cluster::{
-    DeleteSubscriptionGroupRequest, DeleteTopicRequest, EndSubscriptionRequest, GetConsumerProgressRequest,
-    PutTopicRequest, ResetOffsetRequest,
+    EndSubscriptionRequest, GetConsumerProgressRequest, PutTopicRequest, ResetOffsetRequest,
 };
 use mq_remoting::{Client, Frame, request, response};
 use serde_json::json;
 
+use super::groups::delete_group;
 use super::plan::Large;
 use super::pull::{FLAG_SUBSCRIPTION, FLAG_SUSPEND};
+use super::topics::delete_topic;
 use super::wire::frame;
 use super::{Outcome, Run, note, usage};
 use crate::random::up_to;
@@ -61,24 +62,6 @@ async fn put_topic(admin: &Admin, group: &str, name: String, queues: u64) -> Res
             group: group.to_owned(),
             name,
             queues: Some(queues as u32),
-            ..Default::default()
-        })
-        .await
-        .map(drop)
-}
-
-async fn delete_topic(admin: &Admin, group: &str, name: String) -> Result<(), AdminError> {
-    admin
-        .delete_topic(DeleteTopicRequest { group: group.to_owned(), name, ..Default::default() })
-        .await
-        .map(drop)
-}
-
-async fn delete_group(admin: &Admin, group: &str, name: String) -> Result<(), AdminError> {
-    admin
-        .delete_subscription_group(DeleteSubscriptionGroupRequest {
-            group: group.to_owned(),
-            name,
             ..Default::default()
         })
         .await
