@@ -179,8 +179,9 @@ impl ConsumeService {
             } else if resolved.group.ordered {
                 self.wait_at_gate(resolved.key(), Some(request.poll_until));
             }
-            // A receive that does not wait has no later chance to skip.
-            let may_skip = !peek && request.poll_until <= started
+            // A poll that has ended has no later chance to skip.
+            let has_ended = Instant::now() >= request.poll_until;
+            let may_skip = has_ended && (!peek || skipped_since.is_some())
                 || skipped_since.is_some_and(|since| since.elapsed() >= SKIP_DELAY);
             let Selection { queues, next_due, limited, skipped, available, .. } =
                 self.select(request, &resolved, Round { term, may_skip, peek, batch, max_bytes }).await?;
@@ -212,7 +213,7 @@ impl ConsumeService {
                 }
             } else if limited {
                 return Err(self.in_flight_limit(&resolved));
-            } else if Instant::now() >= request.poll_until {
+            } else if has_ended || !skipped && Instant::now() >= request.poll_until {
                 return Ok(NOTHING);
             } else {
                 skipped_since = if skipped { skipped_since.or_else(|| Some(Instant::now())) } else { None };

@@ -112,6 +112,17 @@ async fn skipped_retry_is_dead_lettered_and_unblocks_its_queue() {
     node.stop().await;
 }
 
+#[tokio::test]
+async fn short_poll_passes_the_messages_that_its_filter_excludes() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let node = Node::with_topic(dir.path(), 1).await;
+    node.send([(0, "other", "excluded".to_owned())]).await;
+    let filter = Filter::tags("wanted").expect("a tag");
+    assert!(node.receive(Receive { filter, ..poll(50) }).await.is_empty());
+    assert!(node.receive(poll(0)).await.is_empty(), "it is filtered out for the whole group");
+    node.stop().await;
+}
+
 /// `Aa` and `BB` have the same hash, so the first selection fills its batch with messages that it then has to skip.
 #[tokio::test]
 async fn poll_that_ends_while_it_skips_messages_hides_none() {
