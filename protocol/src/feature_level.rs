@@ -69,6 +69,9 @@ pub const TRIM: u32 = 11;
 /// A consumer group can be deleted without its offsets.
 pub const KEPT_OFFSETS: u32 = 11;
 
+/// A lite pull consumer's offset passes the messages that it never gets.
+pub const PASS_EXCLUDED: u32 = 11;
+
 /// The highest level this build supports.
 pub const LATEST: u32 = 11;
 

@@ -353,6 +353,12 @@ impl BrokerService {
         }
         if let Some(key) = attempt.key.filter(|key| attempt.is_clustering(*key)) {
             consumer.omit_popped(key, pull.offset, attempt.is_push, &mut response);
+            if pull.lite
+                && response.messages.is_empty()
+                && let Err(error) = consumer.pass_excluded(key, read, response.next_offset).await
+            {
+                tracing::debug!(group = broker.name, %error, "failed to pass excluded messages; the next pull retries");
+            }
         }
         let (GroupQueue { group, topic, .. }, is_tool) = (&pull.source, pull.source.is_system_group());
         let has_messages = !is_tool && !response.messages.is_empty();

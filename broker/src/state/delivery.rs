@@ -30,7 +30,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use mq_protocol::cluster::{AckPosition, ChangeInvisibleCommand, item_result::Code};
-use mq_protocol::feature_level::{INDEPENDENT_DELIVERIES, SINGLE_DEAD_LETTER, SUBSCRIPTIONS};
+use mq_protocol::feature_level::{INDEPENDENT_DELIVERIES, PASS_EXCLUDED, SINGLE_DEAD_LETTER, SUBSCRIPTIONS};
 use mq_store::{State, WriteBatch};
 
 pub(crate) use self::in_flight::InFlight;
@@ -74,6 +74,7 @@ pub(crate) struct Deliveries {
     total_waiting: u64,
     /// The current frame has reached [`SINGLE_DEAD_LETTER`], from which cursors record [`Progress::popped`].
     records_pops: bool,
+    passes_excluded: bool,
     /// The current frame has reached [`INDEPENDENT_DELIVERIES`].
     independent: bool,
     /// The current frame has reached [`SUBSCRIPTIONS`].
@@ -135,6 +136,7 @@ impl Deliveries {
     /// Selects the rules for the frames that follow.
     pub(crate) fn set_feature_level(&mut self, level: u32) {
         self.records_pops = level >= SINGLE_DEAD_LETTER;
+        self.passes_excluded = level >= PASS_EXCLUDED;
         self.independent = level >= INDEPENDENT_DELIVERIES;
         self.records_subscriptions = level >= SUBSCRIPTIONS;
     }

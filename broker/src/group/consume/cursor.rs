@@ -44,7 +44,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// Returns the offset below which a pull goes back. A commit raises `offset` past the popped messages that follow it.
+    /// Returns the offset below which a pull goes back. `offset` is past the popped or excluded messages that follow a commit.
     pub(crate) fn position(&self) -> u64 {
         self.pull_commit.unwrap_or(self.offset)
     }
@@ -58,6 +58,7 @@ impl Cursor {
 struct Commit {
     reset_index: u64,
     offset: u64,
+    action: Action,
 }
 
 /// Leader state, with at most one entry per group and queue.
@@ -108,13 +109,17 @@ impl ConsumeService {
 
     /// Collects a commit for the next flush. It can only raise the offset. Returns false if it would have no effect.
     pub(crate) fn collect_commit(&self, key: ProgressKey, offset: u64) -> bool {
+        self.collect(key, offset, Action::Raise)
+    }
+
+    pub(super) fn collect(&self, key: ProgressKey, offset: u64, action: Action) -> bool {
         let cursor = self.cursor(key);
         if cursor.is_some_and(|cursor| cursor.fenced || offset <= cursor.offset)
             || offset > self.view.queue_range(key.queue).1
         {
             return false;
         }
-        let commit = Commit { reset_index: cursor.unwrap_or_default().reset_index, offset };
+        let commit = Commit { reset_index: cursor.unwrap_or_default().reset_index, offset, action };
         let mut pending = self.pulls.pending.lock();
         let entry = pending.entry(key).or_insert(commit);
         *entry = commit.max(*entry);
@@ -193,7 +198,7 @@ impl ConsumeService {
             Vec::from_iter(keys.iter().filter_map(|key| Some((*key, *pending.get(key)?))))
         };
         let items = commits.iter().map(|(key, commit)| {
-            self.pull_commit_item(*key, (commit.reset_index, commit.offset), Action::Raise)
+            self.pull_commit_item(*key, (commit.reset_index, commit.offset), commit.action)
         });
         // A rejected commit is obsolete: its cursor was reset, or its topic or group deleted.
         self.propose_each(term, items.collect(), deadline).await?;
@@ -220,8 +225,10 @@ impl ConsumeService {
         if may_lower {
             self.flush_commit(key, term, deadline).await?;
         }
-        let unchanged =
-            || self.cursor(key).is_some_and(|cursor| [cursor.offset, cursor.position()].contains(&offset));
+        let unchanged = || {
+            let retained = offset.max(self.view.queue_range(key.queue).0);
+            self.cursor(key).is_some_and(|cursor| cursor.offset == retained || cursor.position() == offset)
+        };
         // Idle consumers repeat their offsets every few seconds, which must not grow the log.
         if unchanged() {
             self.read_barrier(deadline).await?;

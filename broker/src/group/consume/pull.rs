@@ -17,6 +17,8 @@ use crate::model::{BrokerError, Delivery, PullResponse};
 
 /// Maximum consume queue units per scan.
 const MAX_SCAN_UNITS: usize = 1_024;
+/// Maximum scans of a search that delays a response.
+const MAX_SEARCH_SCANS: u32 = 256;
 
 /// A pull request.
 #[derive(Clone, Debug)]
@@ -222,6 +224,30 @@ impl ConsumeService {
                 }
             }
         }
+    }
+
+    /// Scans a bounded part of a range for a message that a read selects. Returns where it has stopped, and whether that is one.
+    pub(super) async fn skip_to_match(
+        &self,
+        read: QueueRead<'_>,
+        id: QueueId,
+        Range { start, end }: Range<u64>,
+    ) -> Result<(u64, bool), BrokerError> {
+        let read = QueueRead { batch: if read.filter.needs_record() { read.batch } else { 1 }, ..read };
+        let mut offset = start.max(self.view.queue_range(id).0);
+        for _ in 0..MAX_SEARCH_SCANS {
+            if offset >= end {
+                break;
+            }
+            let scanned =
+                tokio::time::timeout_at(read.deadline.into(), self.scan(&read, id, offset..end)).await;
+            let (messages, next) = scanned.map_err(|_| READ_TIMEOUT)??;
+            if let Some(first) = messages.first() {
+                return Ok((first.queue_offset, true));
+            }
+            offset = next;
+        }
+        Ok((offset, false))
     }
 
     /// Scans within the request's deadline and its quota.

@@ -6,9 +6,11 @@ use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::time::{Duration, Instant};
 
+use mq_protocol::cluster::pull_commit_command::Action;
 use mq_protocol::cluster::skipping_commit_command::Commit;
 use mq_protocol::cluster::{OffsetRange, SkippingCommitCommand};
 use mq_protocol::command;
+use mq_protocol::feature_level::PASS_EXCLUDED;
 use mq_store::item::EncodedItem;
 use mq_store::{QueueId, Term};
 use parking_lot::MutexGuard;
@@ -17,6 +19,8 @@ use rustc_hash::FxHashMap;
 use super::ConsumeService;
 use super::ack::encode_item;
 use super::cursor::Cursor;
+use super::pull::QueueRead;
+use crate::model::BrokerError;
 use crate::state::delivery::Moved;
 use crate::state::keys::{ProgressKey, SubscriptionKey};
 
@@ -41,6 +45,8 @@ struct Pulls {
     stale_position: Option<u64>,
     /// The cursor's end when a consumer last went back. Until that moves, it gets the popped messages too.
     replayed_end: Option<u64>,
+    /// A message that a lite pull consumer is known to get, so that no search need start there.
+    wanted: Option<u64>,
     /// The last consumer, if it keeps its own position and is not a member of the group.
     independent: Option<(String, Instant)>,
 }
@@ -54,6 +60,7 @@ impl Pulls {
             unread,
             stale_position: None,
             replayed_end: None,
+            wanted: None,
             independent: None,
         }
     }
@@ -167,6 +174,42 @@ impl ConsumeService {
             pulls.stale_position = Some(offset);
         }
         is_pulled && pulls.stale_position != Some(offset)
+    }
+
+    /// Moves the cursor towards the `end` of a lite pull consumer's empty pull, up to the first message that it gets.
+    ///
+    /// The client commits only what the application has polled. Messages that its filter excludes, or that were redriven for another
+    /// group, would otherwise stay its lag, and keep a disk full.
+    pub(crate) async fn pass_excluded(
+        &self,
+        key: ProgressKey,
+        read: QueueRead<'_>,
+        end: u64,
+    ) -> Result<(), BrokerError> {
+        let Some(cursor) = self.cursor(key).filter(|cursor| cursor.offset < end && !cursor.fenced) else {
+            return Ok(());
+        };
+        if self.raft.status().feature_level < PASS_EXCLUDED
+            || self.pulled().entry(key, cursor).wanted == Some(cursor.offset)
+        {
+            return Ok(());
+        }
+        let (next, is_wanted) =
+            Box::pin(self.skip_to_match(read, key.queue, cursor.offset..read.offset)).await?;
+        // The pull itself has scanned the rest.
+        let end = if next >= read.offset { end } else { next };
+        let is_unchanged = self
+            .cursor(key)
+            .is_some_and(|now| (now.reset_index, now.offset) == (cursor.reset_index, cursor.offset));
+        if is_unchanged {
+            let mut table = self.pulled();
+            let pulls = table.entry(key, cursor);
+            pulls.record(cursor.offset..end);
+            pulls.wanted = is_wanted.then_some(end);
+            drop(table);
+            self.collect(key, end, Action::Pass);
+        }
+        Ok(())
     }
 
     /// Encodes a commit, together with the unread messages that it would pass.

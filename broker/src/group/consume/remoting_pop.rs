@@ -111,7 +111,11 @@ impl ConsumeService {
                 // It never seeks, but may have asked for its offset before the last acks. Below feature level 11, only
                 // the mode shows that there were any.
                 true => cursor.popped || cursor.offset < cursor.end || has_mode(),
-                false => offset >= cursor.position() && !self.is_replaying(key, cursor),
+                false => {
+                    (cursor.popped || cursor.offset < cursor.end)
+                        && offset >= cursor.position()
+                        && !self.is_replaying(key, cursor)
+                }
             };
         if !omits {
             return;

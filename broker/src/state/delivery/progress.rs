@@ -31,7 +31,7 @@ pub(crate) struct Progress {
     pub moved: Option<Moved>,
     /// A pop has moved the cursor last, so consumers that pull may be behind it without having gone back.
     pub popped: bool,
-    /// Their last commit, while it is below the cursor. It can be lower than the first unsettled offset.
+    /// The last commit of a consumer that pulls, while it is below the cursor. It can be lower than the first unsettled offset.
     pub pull_commit: Option<u64>,
     pub in_flight: BTreeMap<u64, InFlight>,
     /// (invisible end, queue offset) of each in-flight delivery.
@@ -48,13 +48,14 @@ pub(crate) struct Progress {
 impl Progress {
     pub(super) fn encode_cursor(&self) -> Vec<u8> {
         let mut value = self.cursor.to_be_bytes().to_vec();
-        if self.reset_index != 0 || self.popped {
+        let is_ahead = self.popped || self.pull_commit.is_some();
+        if self.reset_index != 0 || is_ahead {
             value.extend_from_slice(&self.reset_index.to_be_bytes());
             value.push(self.fenced.into());
-            value.extend(self.moved.map(|moved| moved as u8).or(self.popped.then_some(0)));
+            value.extend(self.moved.map(|moved| moved as u8).or(is_ahead.then_some(0)));
         }
-        if self.popped {
-            value.push(1);
+        if is_ahead {
+            value.push(self.popped.into());
             value.extend(self.pull_commit.into_iter().flat_map(u64::to_be_bytes));
         }
         value
@@ -65,8 +66,8 @@ impl Progress {
         let cursor = reader.u64()?;
         let (reset_index, fenced) =
             if reader.rest().is_empty() { (0, false) } else { (reader.u64()?, reader.u8()? != 0) };
-        let (moved, popped, pull_commit) = (reader.u8(), reader.u8().is_some(), reader.u64());
-        let moved = moved.filter(|moved| !popped || *moved != 0);
+        let (moved, popped, pull_commit) = (reader.u8(), reader.u8(), reader.u64());
+        let (moved, popped) = (moved.filter(|moved| popped.is_none() || *moved != 0), popped == Some(1));
         let moved = moved.map(|moved| if moved == 0 { Moved::ByReset } else { Moved::ByRecovery });
         Some(Self { cursor, reset_index, fenced, moved, popped, pull_commit, ..Self::default() })
     }

@@ -19,7 +19,7 @@ use crate::support::{self, OK, admin, channel, message, receive, stop, wait_for_
 
 const ALL: (&str, &str, u64) = ("TAG", "*", 1);
 
-fn lite_heartbeat(model: &str) -> Frame {
+pub fn lite_heartbeat(model: &str) -> Frame {
     let push = heartbeat("lite-1", model, ALL);
     let body = String::from_utf8_lossy(&push.body).replace("PASSIVELY", "ACTIVELY");
     push.with_body(body)
@@ -357,6 +357,93 @@ async fn a_reset_outlasts_the_commits_of_a_lite_pull_consumer_and_names_it() {
         (response::PULL_OFFSET_MOVED, 6),
         "no offset is reused"
     );
+    stop(brokers).await;
+}
+
+/// Java commits the offset after the last message that the application has polled, also to a new leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lite_pull_consumer_has_no_lag_of_messages_that_it_will_never_get() {
+    let (_env, configs, mut brokers) = started(1).await;
+    let only_a = |offset| lite_pull(offset, 32).with("subscription", "a");
+    let client = &mut connect(&configs[0]).await;
+    produce(client, &["a", "b", "b"]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    assert_eq!(outcome(client, only_a(0)).await, (response::SUCCESS, 3));
+    assert_eq!(commit_one_way(client, 0).await, 0);
+    assert_eq!(outcome(client, only_a(3)).await, (response::PULL_NOT_FOUND, 3));
+    assert_eq!(offset(client, query("g")).await, 0, "the application has not polled the first message");
+    assert_eq!(commit_one_way(client, 1).await, 1);
+    assert_eq!(outcome(client, only_a(3)).await, (response::PULL_NOT_FOUND, 3));
+    for _ in 0..2 {
+        let client = &mut connect(&configs[0]).await;
+        assert_eq!(commit_one_way(client, 1).await, 3);
+        assert_eq!(balance(&configs[0], "", "g").await, Some([0, 0, 0]));
+        stop(brokers).await;
+        brokers = support::start(&configs).await;
+    }
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lite_pull_consumer_passes_excluded_messages_without_a_commit_and_keeps_a_reset() {
+    let (_env, configs, mut brokers) = started(1).await;
+    let only_a = |offset| lite_pull(offset, 32).with("subscription", "a");
+    let client = &mut connect(&configs[0]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    produce(client, &["b", "b"]).await;
+    assert_eq!(outcome(client, only_a(0)).await.1, 2);
+    assert_eq!(offset(client, query("g")).await, 2);
+
+    produce(client, &["a"]).await;
+    ok(client, reset(i64::MAX, true)).await;
+    produce(client, &["b"]).await;
+    assert_eq!(outcome(client, only_a(3)).await.1, 4);
+    assert_eq!(commit_one_way(client, 2).await, 4);
+    stop(brokers).await;
+    brokers = support::start(&configs).await;
+    let client = &mut connect(&configs[0]).await;
+    assert_eq!(commit_one_way(client, 2).await, 4, "the commit still dates from before the reset");
+    assert_eq!(balance(&configs[0], "", "g").await, Some([0, 0, 1]));
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn passing_excluded_messages_repeats_no_message_that_was_received_and_acknowledged() {
+    let (_env, configs, brokers) = started(1).await;
+    let only_a = |offset| lite_pull(offset, 32).with("subscription", "a");
+    let (client, grpc) = (&mut connect(&configs[0]).await, support::Client::for_node(&configs[0]));
+    produce(client, &["a"; 3]).await;
+    let (_, messages) = grpc.receive(support::receive_and_hold("g", "t", 10_000)).await;
+    assert_eq!(messages.len(), 3);
+    for message in &messages[1..] {
+        assert_eq!(support::code(&grpc.ack("g", message).await.status), OK);
+    }
+    let postponed = grpc.change("g", &messages[0], &support::handle(&messages[0]), 3_600).await;
+    assert_eq!(support::code(&postponed.status), OK);
+    // A new leader admits pulls at once.
+    stop(brokers).await;
+    let brokers = support::start(&configs).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    assert_eq!(bodies(&ok(client, only_a(0)).await), ["a"]);
+    assert_eq!(commit_one_way(client, 1).await, 3);
+    produce(client, &["b"]).await;
+    assert_eq!(outcome(client, only_a(3)).await.1, 4);
+    assert_eq!(commit_one_way(client, 1).await, 4);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lite_pull_consumer_can_seek_back_to_messages_that_its_filter_has_excluded() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    produce(client, &["b", "b"]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    assert_eq!(commit_one_way(client, 0).await, 0);
+    assert_eq!(outcome(client, lite_pull(0, 32).with("subscription", "a")).await.1, 2);
+    assert_eq!(commit_one_way(client, 0).await, 2);
+    assert_eq!(bodies(&ok(client, lite_pull(0, 32)).await), ["b", "b"]);
+    assert_eq!(commit_one_way(client, 1).await, 1);
     stop(brokers).await;
 }
 
