@@ -3,15 +3,20 @@
 use std::time::Duration;
 
 use mq_broker::{Broker, Config};
-use mq_protocol::v2;
+use mq_protocol::cluster::RetentionCommand;
 use mq_protocol::v2::TransactionResolution::Commit;
+use mq_protocol::{command, v2};
 use mq_runtime::clock::{Clock as _, ManualClock};
+use mq_store::LogIndex;
+use mq_store::item::items;
+use prost::Message as _;
 
 use crate::delay::{delayed, id, recall, store, visible_entries};
+use crate::disk_pressure::{HOUR_MS, Log};
 use crate::manual_clock;
 use crate::support::{
-    Client, OK, cluster, code, digests, leader, message, put_group, put_topic, receive, wait_for_leader,
-    wait_until,
+    Client, OK, cluster, code, digests, leader, message, put_group, put_topic, receive, stored,
+    wait_for_leader, wait_until,
 };
 use crate::transactions::{end_in, half};
 
@@ -121,5 +126,41 @@ async fn relocated_records_keep_their_handles_and_ids() {
         let different: Vec<&String> = all[0].keys().chain(other.keys()).filter(differs).collect();
         assert!(different.is_empty(), "{} differs in {different:?}", config.node);
     }
+    crate::support::stop(brokers).await;
+}
+
+/// Each segment has a delayed message whose queue entry is in the next one, so a pin crosses every boundary.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_expired_log_is_purged_in_steps() {
+    let (_permit, dir) = (crate::support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut configs = cluster(dir.path(), 1);
+    let config = &mut configs[0];
+    (config.log.segment_size, config.log.frame_limit, config.limits.body_bytes_max) =
+        (SEGMENT, 32 << 10, 16 << 10);
+    (config.retention.delete_when, config.retention.clean_interval_ms) = (Vec::new(), 200);
+    let (clock, brokers) = manual_clock::start(&configs).await;
+    let log = Log::new(&configs[0]).await;
+    for count in 1..=45 {
+        log.send(delayed("delays", clock.wall_ms().cast_signed() + 10_000)).await;
+        log.fill_bulk(1).await;
+        clock.set_wall(clock.wall_ms() + 11_000);
+        wait_until("the delay ends", async || stored(&log.config, "delays").await == count).await;
+    }
+    clock.set_wall(clock.wall_ms() + 100 * HOUR_MS);
+    let group = brokers[0].groups().only().expect("one group").clone();
+    let (first, view) =
+        (group.raft.log().and_then(|log| log.last()).expect("an entry"), &group.open().expect("open").view);
+    wait_until("the log is purged", async || view.floor().offset.0 >= 45 * SEGMENT).await;
+
+    let commit_log = group.raft.log().expect("a log");
+    let end = LogIndex(commit_log.last().expect("an entry").index.0 + 1);
+    let mut floors = vec![0];
+    for placed in commit_log.read(first.index, end, usize::MAX).expect("the open segment") {
+        let purges = items(&placed.entry.body).flatten().filter(|item| item.kind == command::RETENTION);
+        floors.extend(
+            purges.map(|item| RetentionCommand::decode(item.body).expect("a command").offset / SEGMENT),
+        );
+    }
+    assert_eq!(floors, [0, 10, 20, 30, 40, 45]);
     crate::support::stop(brokers).await;
 }

@@ -269,30 +269,80 @@ impl Retention {
         // Also after a seal, since messages may have arrived just before it.
         let input = self.input(group, &used, view, view.sealed_segments());
         let selection = self.select(pass, &used, &input).await?;
-        let count = match policy::is_under_pressure(&self.disk, input.used_percent) && input.last_purge_done {
+        let is_under_pressure = policy::is_under_pressure(&self.disk, input.used_percent);
+        let count = match is_under_pressure && input.last_purge_done {
             true => self.unpin_under_pressure(pass, &used, &input, &selection).await?,
-            false => unpin::when_worthwhile(pass, &input.segments[..selection.count], input.log_end).await?,
+            false => {
+                let selected = &input.segments[..selection.count];
+                unpin::when_worthwhile(pass, selected, input.log_end, !is_under_pressure).await?
+            }
         };
+        if count == 0 {
+            let reason =
+                "the files of the previous purge are not deleted yet, and pinned records must be copied";
+            return Err(self.waiting_for_deletion(group, reason));
+        }
+        let (count, bound) = self.purge_in_steps(pass, &used, &input, count).await?;
         let last = input.segments[count - 1];
-        // Relocation takes time, during which retention may have been raised or a group rewound.
-        if Self::settings_of(group)? != used {
-            return Err(PassError::Kept("the retention settings have just changed"));
-        }
-        let by_other_rules = self.decide(pass, &used, &input, 0).map_or(0, |(count, _)| count);
-        if count > by_other_rules
-            && used.when_full == WhenFull::Refuse
-            && let Some(holder) = settled(view, &input.segments[..count]).await?.holder
-        {
-            return Err(needed_by(&holder));
-        }
-        let bound = propose_floor(pass, input.due_time, last).await?;
-        if !bound.changed {
-            return Err(PassError::Kept("another pass has just purged the segments"));
-        }
         let reason = if count > selection.count { PurgeReason::Disk } else { selection.reason };
         tracing::info!(group = group.name, segments = count, below = %last.end, reason = reason.description(), "purged log segments");
         let holder = selection.settled.and_then(|settled| settled.holder);
         Ok((PurgeResult { segments: count, bound }, holder.filter(|_| used.when_full == WhenFull::Refuse)))
+    }
+
+    /// Purges the first `count` segments, or as many as the steps before a failure cover. Returns their number and the floor.
+    async fn purge_in_steps(
+        &self,
+        pass: Pass<'_>,
+        used: &RetentionSection,
+        input: &RetentionInput,
+        count: usize,
+    ) -> Result<(usize, RetentionResult), PassError> {
+        // The files of earlier steps outlast the copies of later ones.
+        let may_copy = !policy::is_filling(&self.disk, input.used_percent);
+        let (mut done, mut bound) = (0, RetentionResult::default());
+        for step in unpin::steps(pass, &input.segments[..count], may_copy).await? {
+            // The last step needs no such copies, so a record that cannot be copied only makes a step longer.
+            if step < count
+                && may_copy
+                && unpin::before_pause(pass, &input.segments[done..step]).await.is_err()
+            {
+                continue;
+            }
+            match self.raise_floor(pass, used, input, done..step).await {
+                Ok(raised) => (done, bound) = (step, raised),
+                Err(error) if done == 0 => return Err(error),
+                // The next pass meets the cause again, and reports it.
+                Err(_) => break,
+            }
+        }
+        Ok((done, bound))
+    }
+
+    /// Purges the segments with these indexes, after all earlier ones.
+    async fn raise_floor(
+        &self,
+        pass: Pass<'_>,
+        used: &RetentionSection,
+        input: &RetentionInput,
+        step: Range<usize>,
+    ) -> Result<RetentionResult, PassError> {
+        // Relocation takes time, during which retention may have been raised or a group rewound.
+        if Self::settings_of(pass.group)? != *used {
+            return Err(PassError::Kept("the retention settings have just changed"));
+        }
+        let by_other_rules = self.decide(pass, used, input, 0).map_or(0, |(count, _)| count);
+        if step.end > by_other_rules
+            && used.when_full == WhenFull::Refuse
+            && let Some(holder) =
+                settled(&pass.group.open()?.view, &input.segments[step.clone()]).await?.holder
+        {
+            return Err(needed_by(&holder));
+        }
+        match propose_floor(pass, input.due_time, input.segments[step.end - 1]).await? {
+            bound if bound.changed => Ok(bound),
+            _ => Err(PassError::Kept("another pass has just purged the segments")),
+        }
     }
 
     /// Applies the policy, given that nobody needs the first `settled` segments.
@@ -350,14 +400,10 @@ impl Retention {
                 "a lagging member needs the oldest segment; start or replace it, or purge anyway with \
                  `mqadmin deleteExpiredCommitLog --past-members`",
             )
-        } else if !input.last_purge_done && self.is_deletion_overdue(pass.group) {
-            blocked(
-                "the purged segments are not deleted; a running backup or snapshot transfer keeps them until it ends",
-            )
         } else if !input.last_purge_done {
-            PassError::Kept(
-                "the files of the previous purge are not deleted yet, and no further segment has expired",
-            )
+            let reason =
+                "the files of the previous purge are not deleted yet, and no further segment has expired";
+            self.waiting_for_deletion(pass.group, reason)
         } else if !policy::is_under_pressure(&self.disk, input.used_percent) {
             PassError::Kept("the oldest segment has messages younger than retention.file_reserved_s")
         } else if let Some(Settled { holder, .. }) = settled {
@@ -369,6 +415,16 @@ impl Retention {
                 "the subscriptions of a broker group that shares a topic cannot be read, so no segment counts as consumed; \
                  start that group, which the broker's log names, and the name servers",
             )
+        }
+    }
+
+    /// Explains a wait for the deletion of purged segments, with `reason` unless that is overdue.
+    fn waiting_for_deletion(&self, group: &BrokerGroup, reason: &'static str) -> PassError {
+        let overdue = "the purged segments are not deleted; a running backup or snapshot transfer keeps them until it ends";
+        if self.is_deletion_overdue(group) {
+            PassError::Blocked(overdue.to_owned())
+        } else {
+            PassError::Kept(reason)
         }
     }
 

@@ -61,6 +61,26 @@ pub(super) fn live_bytes(view: &StateView, range: Range<LogOffset>, limit: u64) 
     Ok(bytes)
 }
 
+/// Returns, for each of the oldest segments, the bytes that pin it or an earlier one from beyond its end. Reads each pin once.
+pub(super) fn crossing_bytes(view: &StateView, segments: &[SealedSegment]) -> Result<Vec<u64>, StoreError> {
+    // The bytes whose last holder is in each segment, and then those held from beyond.
+    let (mut ending, mut live) = (vec![0; segments.len() + 1], 0);
+    let crossing = |(index, segment): (usize, &SealedSegment)| {
+        for_each_page(view, segment.base..segment.end, |pins| {
+            // The pins of a record are in the order of their holders.
+            for pin in pins.chunk_by(|one, other| one.offset == other.offset).filter_map(<[_]>::last) {
+                ending[segments.partition_point(|segment| segment.end <= pin.holder())] +=
+                    u64::from(pin.size);
+                live += u64::from(pin.size);
+            }
+            Ok(true)
+        })?;
+        live -= ending[index];
+        Ok(live)
+    };
+    segments.iter().enumerate().map(crossing).collect()
+}
+
 /// Visits the pins in `range` whose holders are above it, until `visit` returns false. A record's pins share a page.
 pub(super) fn for_each_page(
     view: &StateView,

@@ -17,6 +17,10 @@ use crate::state::SealedSegment;
 /// How long a pass relocates before it plans again, unless planning took longer.
 const RELOCATION_TIME: Duration = Duration::from_millis(2_500);
 const TRIMS_AT_ONCE: usize = 4_096;
+/// The segments that one command purges, if pins allow. Apply deletes rows for each of their queues and pins, while requests wait.
+const STEP_SEGMENTS: usize = 10;
+/// The share of a step that may be copied only so that a purge can pause after it.
+const STEP_COPY_PERCENT: u64 = 10;
 
 /// Returns when a pass that has planned since `started` stops relocating. A request keeps half of its time for the purge.
 fn relocation_end(pass: Pass<'_>, started: Instant) -> Instant {
@@ -24,27 +28,29 @@ fn relocation_end(pass: Pass<'_>, started: Instant) -> Instant {
     now + pass.deadline.map_or(time, |deadline| time.min(deadline.saturating_duration_since(now) / 2))
 }
 
-/// Relocates pinned records only if they hold back a large part of the log. Returns how many of `segments` can be purged, at
-/// least one.
+/// Relocates pinned records only if they hold back a large part of the log. Returns how many of `segments` can be purged, which is
+/// 0 only without `may_copy`. Copies have no budget, so a nearly full disk allows none.
 pub(super) async fn when_worthwhile(
     pass: Pass<'_>,
     segments: &[SealedSegment],
     log_end: LogOffset,
+    may_copy: bool,
 ) -> Result<usize, PassError> {
     let (view, started) = (&pass.group.open()?.view, Instant::now());
     let scan = || {
         let (view, segments) = (view.clone(), segments.to_vec());
         blocking(move || {
-            let mut count = segments.len();
-            while count > 0 && view.is_pinned_below(segments[count - 1].end)? {
-                count -= 1;
-            }
+            let crossing = relocate::crossing_bytes(&view, &segments)?;
+            let count = crossing.iter().rposition(|bytes| *bytes == 0).map_or(0, |index| index + 1);
             Ok((count, relocate::plan(&view, &segments[count..], log_end)?))
         })
     };
     let (mut count, range) = scan().await?;
     let mut relocated = Ok(true);
-    if let Some(range) = range {
+    if count == 0 && !may_copy {
+        return Ok(0);
+    }
+    if let Some(range) = range.filter(|_| may_copy) {
         relocated = relocate::run(pass, range, relocation_end(pass, started)).await;
         count = scan().await?.0;
     }
@@ -54,6 +60,34 @@ pub(super) async fn when_worthwhile(
         (0, Ok(false)) => Err(PassError::Relocating),
         (0, Err(error)) => Err(error.into()),
     }
+}
+
+/// Divides the purge of `segments`, which no later holder pins. Returns the number of purged segments after each step.
+pub(super) async fn steps(
+    pass: Pass<'_>,
+    segments: &[SealedSegment],
+    may_copy: bool,
+) -> Result<Vec<usize>, BrokerError> {
+    let (view, all, mut steps) = (pass.group.open()?.view.clone(), segments.to_vec(), Vec::new());
+    if segments.len() > STEP_SEGMENTS {
+        let crossing = blocking(move || relocate::crossing_bytes(&view, &all)).await?;
+        for (count, bytes) in (1..segments.len()).zip(crossing) {
+            let step = &segments[steps.last().copied().unwrap_or(0)..count];
+            let size: u64 = step.iter().map(|segment| segment.end.0 - segment.base.0).sum();
+            if step.len() >= STEP_SEGMENTS && bytes <= u64::from(may_copy) * size * STEP_COPY_PERCENT / 100 {
+                steps.push(count);
+            }
+        }
+    }
+    steps.push(segments.len());
+    Ok(steps)
+}
+
+/// Relocates the records that keep a purge from pausing after a step.
+pub(super) async fn before_pause(pass: Pass<'_>, step: &[SealedSegment]) -> Result<(), BrokerError> {
+    let range = step[0].base..step[step.len() - 1].end;
+    while !relocate::run(pass, range.clone(), relocation_end(pass, Instant::now())).await? {}
+    Ok(())
 }
 
 impl Retention {
