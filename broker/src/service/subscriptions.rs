@@ -17,7 +17,7 @@ use mq_protocol::cluster::{
     SubscriptionState,
 };
 use mq_protocol::command;
-use mq_protocol::feature_level::{CLOCK_INDEPENDENCE, START_BY_TIME};
+use mq_protocol::feature_level::{CLOCK_INDEPENDENCE, START_BY_TIME, TRIM};
 use mq_protocol::names::{RETRY_PREFIX, resource_key};
 use mq_protocol::topic_type::takes_fifo;
 use mq_store::Term;
@@ -136,15 +136,16 @@ async fn record_since(
 ) -> Result<bool, BrokerError> {
     let open = broker.open()?;
     let known = open.view.subscription(group, topic);
-    let by_time = state.by_time && broker.raft.status().feature_level >= START_BY_TIME;
-    let merged = merge(known, SubscriptionState { by_time, ..state });
+    let level = broker.raft.status().feature_level;
+    let (by_time, retracted) = (state.by_time && level >= START_BY_TIME, state.retracted && level >= TRIM);
+    let merged = merge(known, SubscriptionState { by_time, retracted, ..state });
     if known == Some(merged) || !open.view.records_subscriptions() {
         return Ok(false);
     }
     // Each may be too late: `since` after a wrong clock, and the age after lease time has paused.
     let requested_at = merged.since.min(requested.time);
     let command = open.consumer.subscription_command((group, topic), merged, requested_at, deadline).await?;
-    let began = (broker.raft.status().feature_level >= CLOCK_INDEPENDENCE).then_some(requested.lease);
+    let began = (level >= CLOCK_INDEPENDENCE).then_some(requested.lease);
     let item = encode_command(command::SUBSCRIPTION, &SubscriptionCommand { began, ..command });
     // Cleaning a full disk waits for this. Apply rejects it only if the group or the topic was deleted.
     broker.raft.propose_ignoring_capacity(term, vec![item], deadline).await?;
@@ -180,10 +181,12 @@ impl BrokerService {
     ) -> Result<()> {
         let (view, now) = (&broker.open()?.view, Moment::now(broker));
         for (_, topic, state) in
-            view.subscriptions_of(group).into_iter().filter(|(.., state)| !state.from_oldest)
+            view.subscriptions_of(group).into_iter().filter(|(.., state)| !state.from_oldest && !state.ended)
         {
-            let (ended, age_ms) =
-                (SubscriptionState { ended: true, ..state }, now.age_of(view, (group, &topic), state));
+            let (ended, age_ms) = (
+                SubscriptionState { ended: true, retracted: true, ..state },
+                now.age_of(view, (group, &topic), state),
+            );
             if age_ms <= FIRST_HEARTBEAT_MS && record(broker, (group, &topic), ended, term, deadline).await? {
                 self.offer(broker, &topic, vec![named(group, &topic, ended, age_ms)], deadline).await;
             }
@@ -212,7 +215,7 @@ impl BrokerService {
             return Ok(());
         }
         let (now, by_time) = (Moment::now(broker), coverage == Coverage::ByTime);
-        let wanted = SubscriptionState { generation: 0, ended: false, since: now.time, from_oldest, by_time };
+        let wanted = SubscriptionState { since: now.time, from_oldest, by_time, ..Default::default() };
         let turn = self.subscribing.turns.entry((broker.name.clone(), group.id, topic.id));
         let _turn =
             tokio::time::timeout_at(deadline.into(), turn.lock()).await.map_err(|_| BrokerError::NoQuorum)?;

@@ -8,13 +8,15 @@
 //! Apply checks a trim with [`Needs`], so a change of its rules needs a feature level.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use mq_protocol::names::TRACE_TOPIC;
+use mq_protocol::names::{DEAD_LETTER_PREFIX, TRACE_TOPIC};
 use mq_store::{LogOffset, QueueId, State, WriteBatch};
 use parking_lot::{Mutex, RwLock};
 
 use super::catalog::Topic;
 use super::delivery::Deliveries;
+use super::delivery::subscriptions::is_void;
 use super::keys::{
     GroupRef, KeyReader, META, SubscriptionKey, TRIMMED_PREFIX, UNSUBSCRIBED_PREFIX, queue_key,
 };
@@ -105,7 +107,7 @@ pub(super) fn is_held(
 pub(crate) struct Need {
     /// Its queue offset, which is at or beyond the end if there is none.
     pub offset: u64,
-    /// The slowest subscriber. Without one, the entry awaits the topic's first subscriber or a redrive.
+    /// The slowest subscriber. Otherwise the entry awaits the topic's first subscriber or a redrive.
     pub group: Option<GroupRef>,
 }
 
@@ -114,8 +116,24 @@ pub(crate) struct Needs<'a> {
     deliveries: &'a Mutex<Deliveries>,
     redriven: &'a RwLock<Redriven>,
     retained: &'a RwLock<Retained>,
-    /// The list is empty if all subscriptions of a topic have ended.
     subscriptions: BTreeMap<TopicKey, Vec<SubscriptionKey>>,
+    ended: BTreeMap<TopicKey, Vec<SubscriptionKey>>,
+}
+
+/// Returns the first offset from `min` on that is not released, redriven, or within one of the `read` ranges, which ascend.
+pub(super) fn first_unread(
+    (redriven, retained): (&RwLock<Redriven>, &RwLock<Retained>),
+    queue: QueueId,
+    min: u64,
+    read: &[Range<u64>],
+) -> u64 {
+    let released = retained.read().released.unsubscribed.get(&(queue.topic_id, queue.incarnation)).copied();
+    let redriven = redriven.read();
+    let first = redriven.next_pending(queue, min.max(released.unwrap_or(0)));
+    read.iter().fold(first, |first, read| match read.contains(&first) {
+        true => redriven.next_pending(queue, read.end),
+        false => first,
+    })
 }
 
 impl<'a> Needs<'a> {
@@ -124,34 +142,39 @@ impl<'a> Needs<'a> {
         redriven: &'a RwLock<Redriven>,
         retained: &'a RwLock<Retained>,
     ) -> Self {
-        let mut subscriptions = BTreeMap::<_, Vec<_>>::new();
+        let (mut subscriptions, mut ended) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         let all = deliveries.lock().subscriptions();
-        for (key, state) in all {
-            subscriptions
-                .entry((key.topic_id, key.incarnation))
-                .or_default()
-                .extend((!state.ended).then_some(key));
+        for (key, state) in all.into_iter().filter(|(_, state)| !is_void(*state)) {
+            let table = if state.ended { &mut ended } else { &mut subscriptions };
+            table.entry((key.topic_id, key.incarnation)).or_default().push(key);
         }
-        Self { deliveries, redriven, retained, subscriptions }
+        Self { deliveries, redriven, retained, subscriptions, ended }
     }
 
     /// Returns what is needed of a queue whose minimum offset is `min`.
     pub(crate) fn of(&self, topic: &Topic, queue: QueueId, min: u64) -> Need {
         let key = (topic.id, topic.incarnation);
-        let (offset, group) = match self.subscriptions.get(&key) {
-            Some(keys) => {
-                let deliveries = self.deliveries.lock();
-                let positions =
-                    keys.iter().map(|key| (deliveries.settled(key.queue(queue.queue)), Some(key.group)));
-                positions.min().unwrap_or((u64::MAX, None))
-            }
+        let [running, ended] =
+            [&self.subscriptions, &self.ended].map(|table| table.get(&key).map_or(&[][..], Vec::as_slice));
+        let deliveries = self.deliveries.lock();
+        let slowest =
+            running.iter().map(|key| (deliveries.settled(key.queue(queue.queue)).max(min), key.group)).min();
+        // Dead letters await an operator, so a subscription releases only those that it has covered.
+        let read = match topic.name.starts_with(DEAD_LETTER_PREFIX) {
+            true => Some(Vec::from_iter(
+                running.iter().chain(ended).map(|key| deliveries.covered(key.queue(queue.queue))),
+            )),
             // Clients write traces whether or not anybody reads them.
-            None if topic.name == TRACE_TOPIC => (u64::MAX, None),
-            None => {
-                let unsubscribed = self.retained.read().released.unsubscribed.get(&key).copied();
-                (self.redriven.read().next_pending(queue, min.max(unsubscribed.unwrap_or(0))), None)
-            }
+            false => (running.is_empty() && ended.is_empty() && topic.name != TRACE_TOPIC).then(Vec::new),
         };
-        Need { offset: offset.max(min), group }
+        drop(deliveries);
+        let unread = read.map_or(u64::MAX, |mut read| {
+            read.sort_unstable_by_key(|range| range.start);
+            first_unread((self.redriven, self.retained), queue, min, &read)
+        });
+        match slowest.filter(|(offset, _)| *offset <= unread) {
+            Some((offset, group)) => Need { offset, group: Some(group) },
+            None => Need { offset: unread, group: None },
+        }
     }
 }

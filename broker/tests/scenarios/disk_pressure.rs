@@ -9,9 +9,11 @@ use std::time::Duration;
 use mq_broker::config::WhenFull;
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::message_admin_client::MessageAdminClient;
+use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
 use mq_protocol::cluster::{
     DeleteExpiredCommitLogRequest, DeleteExpiredCommitLogResponse, DeleteSubscriptionGroupRequest,
-    DeleteTopicRequest, GetStatusRequest, RedriveDeadLettersRequest,
+    DeleteTopicRequest, EndSubscriptionRequest, GetStatusRequest, PutSubscriptionGroupRequest,
+    RedriveDeadLettersRequest,
 };
 use mq_protocol::names::TRACE_TOPIC;
 use mq_protocol::v2::{self, MessageType};
@@ -20,7 +22,10 @@ use mq_runtime::clock::{Clock as _, ManualClock};
 use crate::child_process::status;
 use crate::delay::{delayed, id};
 use crate::manual_clock;
-use crate::remoting::support::{connect, ok};
+use crate::remoting::offsets::reset;
+use crate::remoting::pulling::outcome;
+use crate::remoting::skipping::lite_heartbeat;
+use crate::remoting::support::{connect, ok, pull};
 use crate::support::{
     Client, OK, admin, admin_request, channel, cluster, code, digests, handle, message, put_group, put_topic,
     receive_and_hold, resource, stable_leader, stop, stored, test_permit, wait_until,
@@ -88,14 +93,7 @@ impl Log {
     pub async fn dead_letter(&self) -> BTreeSet<String> {
         let ids = self.send(message("bulk", "")).await;
         let (_, messages) = self.client.receive(receive_and_hold("g", "bulk", 10_000)).await;
-        let request = self.client.request(v2::ForwardMessageToDeadLetterQueueRequest {
-            group: resource("g"),
-            topic: resource("bulk"),
-            receipt_handle: handle(&messages[0]),
-            ..Default::default()
-        });
-        let response = self.client.stub.clone().forward_message_to_dead_letter_queue(request).await;
-        assert_eq!(code(&response.expect("a response").into_inner().status), OK);
+        dead_letter(&self.client, "bulk", &messages[0]).await;
         ids
     }
 
@@ -140,6 +138,18 @@ impl Log {
         let result = admin(&self.config).delete_subscription_group(request).await.expect("a response");
         assert_eq!(result.into_inner().code, OK);
     }
+}
+
+/// Makes a message that `g` has received a dead letter.
+pub async fn dead_letter(client: &Client, topic: &str, message: &v2::Message) {
+    let request = client.request(v2::ForwardMessageToDeadLetterQueueRequest {
+        group: resource("g"),
+        topic: resource(topic),
+        receipt_handle: handle(message),
+        ..Default::default()
+    });
+    let response = client.stub.clone().forward_message_to_dead_letter_queue(request).await;
+    assert_eq!(code(&response.expect("a response").into_inner().status), OK);
 }
 
 async fn warnings(members: &[Config]) -> Vec<String> {
@@ -261,11 +271,87 @@ async fn a_stopped_consumer_is_named_and_its_deleted_group_keeps_no_segment() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unread_dead_letter_is_named_and_outlasts_a_deleted_reader() {
+    only_an_unread_dead_letter_is_needed_after(async |log| log.delete_group("reader").await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unread_dead_letter_outlasts_an_ended_subscription() {
+    only_an_unread_dead_letter_is_needed_after(async |log| {
+        let (consumer_group, topic) = ("reader".into(), "%DLQ%g".into());
+        let request = admin_request(EndSubscriptionRequest { consumer_group, topic, ..Default::default() });
+        let response =
+            SubscriptionAdminClient::new(channel(&log.config.api_listen)).end_subscription(request).await;
+        assert_eq!(response.expect("a response").into_inner().result.map(|result| result.code), Some(OK));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_queues_of_a_dead_letter_topic_do_not_make_read_letters_needed() {
+    only_an_unread_dead_letter_is_needed_after(async |log| {
+        let update = mq_remoting::Frame::request(mq_remoting::request::UPDATE_AND_CREATE_TOPIC)
+            .with("topic", "%DLQ%g");
+        let update = update.with("readQueueNums", 8).with("writeQueueNums", 8).with("perm", 6);
+        ok(&mut connect(&log.config).await, update).await;
+        log.delete_group("reader").await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_topic_with_only_broadcasting_consumers_stays_needed() {
+    for pulls_first in [false, true] {
+        let group = Group::start(1, WhenFull::Refuse).await;
+        let (log, client) = (&group.log, &mut connect(&group.log.config).await);
+        put_topic(&log.config, "t", MessageType::Normal).await;
+        log.send(message("t", "")).await;
+        if pulls_first {
+            outcome(client, pull("g", "t", 0, 0, 0)).await;
+        }
+        ok(client, lite_heartbeat("BROADCASTING")).await;
+        ok(client, reset(0, true)).await;
+        log.fill(3, || message("t", "")).await;
+        let reason = ["no consumer group has subscribed to topic \"t\""];
+        log.wait_until_named(&group.configs, &reason).await;
+        log.delete_group("g").await;
+        log.wait_until_named(&group.configs, &reason).await;
+        assert_eq!(log.segments().await, (3, 0));
+        group.finish().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_outlasts_a_reader_that_starts_after_it() {
+    let group = Group::start(1, WhenFull::Refuse).await;
+    let log = &group.log;
+    let letter = log.dead_letter().await;
+    let reader =
+        PutSubscriptionGroupRequest { name: "reader".into(), from_latest: Some(true), ..Default::default() };
+    admin(&log.config).put_subscription_group(admin_request(reader)).await.expect("a response");
+    assert_eq!(log.client.receive(receive_and_hold("reader", "%DLQ%g", 0)).await.1, []);
+    log.consume("g", "bulk", log.fill_bulk(3).await).await;
+    log.wait_until_named(&group.configs, &["\"%DLQ%g\"", "redrive"]).await;
+    let operator = mq_client::Client::builder()
+        .brokers([log.config.api_listen.clone()])
+        .build()
+        .expect("a client")
+        .admin();
+    let backlog = operator.backlog("").await.expect("a response");
+    assert_eq!(mq_client::admin::cluster::backlog_totals(vec![backlog]), [1], "a drain waits for it too");
+    log.delete_group("reader").await;
+    log.wait_until_named(&group.configs, &["\"%DLQ%g\"", "redrive"]).await;
+    log.redrive(letter).await;
+    log.wait_until_purged(3).await;
+    group.finish().await;
+}
+
+/// Lets the group `reader` read a dead letter and leave.
+async fn only_an_unread_dead_letter_is_needed_after(leave: impl AsyncFnOnce(&Log)) {
     let group = Group::start(1, WhenFull::Refuse).await;
     let log = &group.log;
     put_group(&log.config, "reader").await;
     log.consume("reader", "%DLQ%g", log.dead_letter().await).await;
-    log.delete_group("reader").await;
+    leave(log).await;
     log.consume("g", "bulk", log.fill_bulk(3).await).await;
     let letter = log.dead_letter().await;
     log.consume("g", "bulk", log.fill_bulk(3).await).await;
@@ -378,4 +464,28 @@ async fn kept_offsets_keep_no_segment() {
     log.send(message("bulk", "")).await;
     assert_eq!(log.client.receive(receive_and_hold("g", "bulk", 10_000)).await.0, OK);
     group.finish().await;
+}
+
+/// Without further writes no second checkpoint lets the purged segments go, as during a backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_copied_on_a_full_disk_until_the_last_purge_has_freed_its_space() {
+    let group = Group::cleaning_every(600_000, 1, WhenFull::Refuse).await;
+    let log = &group.log;
+    log.consume("g", "bulk", log.fill_bulk(2).await).await;
+    log.send(delayed("delays", (group.clock.wall_ms() + 200 * HOUR_MS).cast_signed())).await;
+    log.fill_bulk(3).await;
+    assert_eq!(log.clean().await.segments, 2);
+    group.clock.set_wall(group.clock.wall_ms() + 100 * HOUR_MS);
+    wait_until("the rest has expired", async || {
+        let response = log.clean().await;
+        assert_eq!(response.segments, 0);
+        response.reason.contains("pinned records must be copied")
+    })
+    .await;
+    wait_until("the rest is purged", async || {
+        log.send(message("bulk", "")).await;
+        log.clean().await.segments >= 3
+    })
+    .await;
+    stop(group.brokers).await;
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mq_protocol::cluster::{ConsumerBacklog, GetBacklogRequest, GetBacklogResponse, TopicBacklog};
+use mq_protocol::names::DEAD_LETTER_PREFIX;
 use mq_protocol::topic_type;
 use mq_store::{QueueId, StoreError};
 
@@ -12,6 +13,7 @@ use super::{AdminService, ok};
 use crate::group::BrokerGroup;
 use crate::model::{BrokerError, MessageType, RequestContext, Result};
 use crate::state::keys::SubscriptionKey;
+use crate::state::needs::Need;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::ScheduleView;
 use crate::state::{StateView, Topic};
@@ -80,13 +82,23 @@ async fn backlog(group: &BrokerGroup, deadline: Instant) -> Result<Vec<TopicBack
     let mut consumed = consumed(view);
     // A message that has left a schedule, or has become a dead letter, is in its queue after this barrier.
     group.read_barrier(deadline).await?;
-    let topics = view.topics();
+    let (topics, shared) = (view.topics(), view.shared());
+    let needs = shared.needs();
     let delayed = delayed.by_topic(&topics, MessageType::Delay);
     let pending = delayed.into_iter().zip(open.by_topic(&topics, MessageType::Transaction));
     let topics = topics.into_iter().zip(pending).map(|(topic, (delayed, open_transactions))| {
         let range = |queue| view.queue_range(QueueId::new(topic.id, topic.incarnation, queue));
         let ranges: Vec<_> = (0..topic.queues).map(range).collect();
-        let consumers = consumed.remove(&(topic.id, topic.incarnation)).unwrap_or_default();
+        let mut consumers = consumed.remove(&(topic.id, topic.incarnation)).unwrap_or_default();
+        // Consumer groups that have started after a dead letter do not release it.
+        if topic.name.starts_with(DEAD_LETTER_PREFIX)
+            && let Some(&(min, next)) = ranges.first()
+            && let Need { offset, group: None } =
+                needs.of(&topic, QueueId::new(topic.id, topic.incarnation, 0), min)
+            && offset < next
+        {
+            consumers.clear();
+        }
         let consumers = consumers.into_iter().filter_map(|(id, queues)| {
             let unconsumed = (0..).zip(&ranges).map(|(queue, &(min, next))| {
                 let (cursor, unsettled) = queues.get(&queue).copied().unwrap_or_default();

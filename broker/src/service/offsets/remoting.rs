@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use mq_protocol::cluster::ResetOffsetResponse;
 use mq_protocol::cluster::consumer_registration::{Start, Style};
-use mq_protocol::cluster::{ResetOffsetResponse, SubscriptionState};
 
 use crate::group::OpenState;
 use crate::group::consume::{Mode, ResetTo};
@@ -17,6 +17,7 @@ use crate::service::routing::lookup;
 use crate::service::settle::subscription;
 use crate::service::subscriptions::{self, Coverage};
 use crate::service::{BrokerService, Leader, consumer_group, validate};
+use crate::state::delivery::subscriptions::VOID;
 use crate::state::keys::SubscriptionKey;
 use crate::state::{SubscriptionGroup, Topic};
 
@@ -138,8 +139,7 @@ impl BrokerService {
                 self.subscribe(broker, (group, &known), Coverage::FirstRequest, term, deadline).await?;
             } else if open.view.subscription(&found, &known).is_none() {
                 // Nobody will move the cursors of a broadcasting group, so they must not imply a subscription.
-                let ended = SubscriptionState { ended: true, ..SubscriptionState::default() };
-                subscriptions::record(broker, (&found, &known), ended, term, deadline).await?;
+                subscriptions::record(broker, (&found, &known), VOID, term, deadline).await?;
             }
         }
         let queues = open.consumer.reset(subscription(group, topic), queue, to, deadline).await?;

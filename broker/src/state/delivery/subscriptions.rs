@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 use std::ops::Bound::{Excluded, Included};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use mq_protocol::cluster::{SubscriptionCommand, SubscriptionState};
 use mq_protocol::names::resource_key;
@@ -26,8 +26,22 @@ const DELETED_PREFIX: &[u8] = b"deleted_subscriptions/";
 const EARLIER_DELETED_MAX: usize = 1_024;
 
 /// The subscription that a cursor without a record stands for.
-const IMPLIED: SubscriptionState =
-    SubscriptionState { generation: 0, ended: false, since: 0, from_oldest: true, by_time: false };
+const IMPLIED: SubscriptionState = SubscriptionState {
+    generation: 0,
+    ended: false,
+    since: 0,
+    from_oldest: true,
+    by_time: false,
+    retracted: false,
+};
+
+/// Keeps the cursors of a broadcasting group from implying a subscription.
+pub(crate) const VOID: SubscriptionState = SubscriptionState { ended: true, from_oldest: false, ..IMPLIED };
+
+/// Returns whether a record stands for no subscription, not even a former one.
+pub(crate) fn is_void(state: SubscriptionState) -> bool {
+    state.retracted || state == VOID
+}
 
 /// Combines two states of one subscription. The result does not depend on order or repetition, so broker groups converge.
 pub(crate) fn merge(known: Option<SubscriptionState>, other: SubscriptionState) -> SubscriptionState {
@@ -41,6 +55,7 @@ pub(crate) fn merge(known: Option<SubscriptionState>, other: SubscriptionState) 
             since: known.since.min(other.since),
             from_oldest: known.from_oldest || other.from_oldest,
             by_time: known.by_time && other.by_time,
+            retracted: known.retracted || other.retracted,
         },
     }
 }
@@ -157,6 +172,11 @@ impl Deliveries {
     /// Returns the offset below which a group has settled a queue.
     pub(crate) fn settled(&self, key: ProgressKey) -> u64 {
         self.queues.get(&key).map(Progress::first_unsettled).or(self.recorded_start(&key)).unwrap_or(0)
+    }
+
+    /// Returns the settled offsets of a queue from the subscription's start on.
+    pub(crate) fn covered(&self, key: ProgressKey) -> Range<u64> {
+        self.recorded_start(&key).unwrap_or(0)..self.settled(key)
     }
 
     /// Merges a subscription into the stored one. Within a generation, a start can only move back.

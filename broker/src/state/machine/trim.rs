@@ -9,8 +9,9 @@ use mq_store::{LogOffset, QueueId, QueueOffset, StoreError, WriteBatch};
 use super::results::{code_only, rejected};
 use super::{Effects, Machine};
 use crate::state::catalog::SubscriptionGroup;
+use crate::state::delivery::subscriptions::is_void;
 use crate::state::keys::SubscriptionKey;
-use crate::state::needs::Needs;
+use crate::state::needs::{Needs, first_unread};
 
 /// A `trim` command that names an existing queue and a segment boundary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,16 +63,18 @@ impl Machine {
     ///
     /// Dead letters that it has not read stay needed, since they await an operator and not that group.
     pub(super) fn release_topics_of(&self, group: &SubscriptionGroup, batch: &mut WriteBatch) {
-        let deliveries = self.deliveries.lock();
-        let own = deliveries.subscriptions_in(SubscriptionKey::of_group(group.key()));
-        let subscribed = own.into_iter().filter_map(|(key, _)| {
+        let own = self.deliveries.lock().subscriptions_in(SubscriptionKey::of_group(group.key()));
+        let subscribed = own.into_iter().filter(|(_, state)| !is_void(*state)).filter_map(|(key, _)| {
             let topic = self.topics.get(key.topic_id, key.incarnation)?;
-            let read = (0..topic.queues).map(|queue| deliveries.settled(key.queue(queue)));
-            let below = topic.name.starts_with(DEAD_LETTER_PREFIX).then(|| read.min()).flatten();
+            // Dead letters are all in queue 0.
+            let below = topic.name.starts_with(DEAD_LETTER_PREFIX).then(|| key.queue(0)).map(|key| {
+                let (read, (min, _)) =
+                    (self.deliveries.lock().covered(key), self.topics.range(key.queue).unwrap_or_default());
+                first_unread((&self.redriven, &self.retained), key.queue, min, &[read])
+            });
             Some(((topic.id, topic.incarnation), below.unwrap_or(u64::MAX)))
         });
         let mut released: Vec<_> = subscribed.collect();
-        drop(deliveries);
         let retries = self.catalog.read().topic(&group.namespace, &format!("{RETRY_PREFIX}{}", group.name));
         released.extend(retries.map(|topic| ((topic.id, topic.incarnation), u64::MAX)));
         for (topic, below) in released {
