@@ -361,7 +361,11 @@ fn remoting_dead_letters_are_redriven_to_their_group() {
     // A retry in two hours creates the topic.
     client.send_back("other", client.pull("other", "jobs", 1).expect("a message").0, 18);
     assert_eq!(admin("dead-letter redrive -g other --all")["redriven"], 1);
-    assert_eq!(client.pull("other", "%RETRY%other", 0).expect("the redriven message").1, 0);
+    let fields = "consumerGroup=other topic=%RETRY%other queueId=0 queueOffset=0 maxMsgNums=1 sysFlag=4 subscription=red";
+    let pulled = client.call(request::PULL_MESSAGE, fields, |frame| frame);
+    let record = Record::parse(&pulled.body).expect("the redriven message");
+    assert_eq!(record.reconsume_times, 0);
+    assert_eq!(mq_protocol::message::properties::find(record.properties, "RETRY_TOPIC"), Some("jobs"));
 }
 
 pub(crate) fn http_get(address: &str, path: &str) -> String {

@@ -28,7 +28,12 @@ pub(crate) fn origin_topic(record: &Record<'_>) -> String {
 
 /// Returns whether a remoting producer sent the message. Only their records have a request id.
 pub(crate) fn is_from_remoting(delivery: &Delivery) -> bool {
-    Record::parse(&delivery.record).is_ok_and(|record| record.prepared_offset != 0)
+    Record::parse(&delivery.record).is_ok_and(|record| is_remoting_record(&record))
+}
+
+/// Like [`is_from_remoting`].
+pub(crate) fn is_remoting_record(record: &Record<'_>) -> bool {
+    record.prepared_offset != 0
 }
 
 /// Returns the type that the properties imply, with RocketMQ's precedence.

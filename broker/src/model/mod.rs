@@ -15,7 +15,7 @@ pub(crate) use error::HANDLE_EXPIRED;
 pub use invalid::InvalidRequest;
 pub(crate) use invalid::format_error;
 pub(crate) use message::{
-    content_type, is_derived, is_from_remoting, origin_topic, property, reconsume_times,
+    content_type, is_derived, is_from_remoting, is_remoting_record, origin_topic, property, reconsume_times,
 };
 pub use mq_protocol::forward::push_request::{Command as PushCommand, Recipient};
 pub use mq_protocol::forward::{

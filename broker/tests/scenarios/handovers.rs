@@ -10,13 +10,15 @@ use mq_protocol::cluster::explanation::State;
 use mq_protocol::cluster::reset_offset_request::To;
 use mq_protocol::cluster::{
     DeleteExpiredCommitLogRequest, DeleteTopicRequest, ExplainMessageRequest, GetConsumerProgressRequest,
-    GetStatusRequest, PutSubscriptionGroupRequest, PutTopicRequest, ResetOffsetRequest,
+    GetStatusRequest, PutSubscriptionGroupRequest, PutTopicRequest, RedriveDeadLettersRequest,
+    ResetOffsetRequest,
 };
 use mq_protocol::v2::{self, MessageType};
 use mq_remoting::{Frame, request, response};
 use mq_timing::DEADLINE;
 use serde_json::json;
 
+use crate::disk_pressure::dead_letter;
 use crate::remoting::popping::{ack, handles, pop};
 use crate::remoting::support::{bodies, ok, pull, send};
 use crate::support::{Client, Cluster, OK, admin, code, free_ports, message, receive_and_hold, wait_until};
@@ -175,6 +177,16 @@ impl Scene {
         })
         .await;
         stalls
+    }
+
+    async fn spread(&self) {
+        let spread = PutTopicRequest {
+            name: "t".into(),
+            allow_several_broker_groups: true,
+            allow_reorder: true,
+            ..Default::default()
+        };
+        self.admin.create_topic(spread, &Scope::Everywhere).await.expect("spread");
     }
 
     async fn drain(&self, from: &str, to: &str) {
@@ -351,17 +363,31 @@ async fn a_return_to_a_recreated_copy_does_not_deadlock() {
 async fn spreading_a_topic_keeps_the_order_of_the_message_groups_that_move() {
     let mut scene = Scene::on_one_node().await;
     scene.send(1..=10).await;
-    let spread = PutTopicRequest {
-        name: "t".into(),
-        allow_several_broker_groups: true,
-        allow_reorder: true,
-        ..Default::default()
-    };
-    scene.admin.create_topic(spread, &Scope::Everywhere).await.expect("spread");
+    scene.spread().await;
     scene.send(11..=20).await;
     let kept = scene.admin.topics(A, true).await.expect("listed")[0].stored();
     assert_eq!(kept, 10, "the message group has moved");
     scene.expect("g", &[C, B, A], "*", 1..=20).await;
+    scene.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_is_not_redriven_after_spreading_has_moved_its_message_group() {
+    let mut scene = Scene::on_one_node().await;
+    scene.send(1..=1).await;
+    let (_, messages) = scene.client.receive(receive_and_hold("g", "t", 10_000)).await;
+    dead_letter(&scene.client, "t", &messages[0]).await;
+    let redrive = RedriveDeadLettersRequest {
+        group: A.into(),
+        consumer_group: "g".into(),
+        all: true,
+        ..Default::default()
+    };
+    let dry_run = RedriveDeadLettersRequest { dry_run: true, ..redrive.clone() };
+    assert_eq!(scene.admin.redrive_dead_letters(dry_run).await.expect("a response").results[0].reason, "");
+    scene.spread().await;
+    let results = scene.admin.redrive_dead_letters(redrive).await.expect("a response").results;
+    assert!(results[0].reason.contains("has moved out of broker group"), "{results:?}");
     scene.cluster.stop().await;
 }
 

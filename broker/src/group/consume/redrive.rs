@@ -12,7 +12,7 @@ use mq_protocol::message::properties::{Properties, PropertiesBuilder, name};
 use mq_protocol::message::tag::addressed;
 use mq_protocol::message::{MessageItem, MessagePointer, Record};
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
-use mq_protocol::placement::queue_of_message_group;
+use mq_protocol::placement::{queue_of_message_group, rank};
 use mq_protocol::plan::is_derived;
 use mq_protocol::topic_type::takes_fifo;
 use mq_store::item::EncodedItem;
@@ -20,7 +20,7 @@ use mq_store::{QueueId, Term, Unit};
 
 use super::ConsumeService;
 use super::read::{self, StoredMessage};
-use crate::model::BrokerError;
+use crate::model::{BrokerError, is_remoting_record};
 use crate::state::dead_letters::{DeadLetter, dead_letter_topic};
 use crate::state::keys::ProgressKey;
 use crate::state::redrive::Redrive;
@@ -123,6 +123,11 @@ impl DeadLetterQueue {
         if record.reconsume_times != 0 {
             overlay.push(name::RECONSUME_TIME, "0").map_err(BrokerError::malformed_record)?;
         }
+        // Java's listener sees this topic instead of the retry topic.
+        if !info.topic.is_empty() && !info.topic.starts_with(RETRY_PREFIX) && self.retry_queue() == Ok(queue)
+        {
+            overlay.push(name::RETRY_TOPIC, &info.topic).map_err(BrokerError::malformed_record)?;
+        }
         let key = ProgressKey { group: self.consumer.key(), queue: self.id };
         let pointer = MessagePointer {
             topic_id: queue.topic_id,
@@ -167,7 +172,7 @@ impl DeadLetterQueue {
         let Some(topic) = topic else { return Ok(Err(TOPIC_DELETED.to_owned())) };
         // The letter is a copy, stored by a remoting consumer that did not send the message back, or by a migration.
         if delivered_from.is_none() && topic.id == self.topic.id {
-            return Ok(match self.origin_queue(info) {
+            return Ok(match self.origin_queue(info, record) {
                 Some(origin) => origin.or_else(|reason| self.retry_queue().or(Err(reason))),
                 None => self.retry_queue(),
             });
@@ -182,7 +187,7 @@ impl DeadLetterQueue {
         if delivered_from.is_none() && self.view.shared().deliveries.lock().progress(&key).is_none() {
             return Ok(self.retry_queue());
         }
-        Ok(self.check_owner(&topic, &info.message_group).map(|()| queue))
+        Ok(self.check_owner(&topic, &info.message_group, record).map(|()| queue))
     }
 
     fn retry_queue(&self) -> Result<QueueId, String> {
@@ -194,7 +199,7 @@ impl DeadLetterQueue {
     }
 
     /// Returns a queue of the topic that a letter names, if the group subscribes to it. gRPC consumers read no retry topic.
-    fn origin_queue(&self, info: &DeadLetterInfo) -> Option<Result<QueueId, String>> {
+    fn origin_queue(&self, info: &DeadLetterInfo, record: &Record<'_>) -> Option<Result<QueueId, String>> {
         let topic = self
             .view
             .topic(&self.consumer.namespace, &info.topic)
@@ -202,20 +207,25 @@ impl DeadLetterQueue {
         self.view.subscription(&self.consumer, &topic).filter(|state| !state.ended)?;
         let queue = queue_of_message_group(&info.message_group, topic.write_queue_count());
         Some(
-            self.check_owner(&topic, &info.message_group)
+            self.check_owner(&topic, &info.message_group, record)
                 .map(|()| QueueId::new(topic.id, topic.incarnation, queue)),
         )
     }
 
     /// Fails if another broker group has, or may be about to get, the message group. Both would deliver from it at once.
-    fn check_owner(&self, topic: &Topic, message_group: &str) -> Result<(), String> {
+    fn check_owner(&self, topic: &Topic, message_group: &str, record: &Record<'_>) -> Result<(), String> {
         if message_group.is_empty() || !takes_fifo(topic.message_type) {
             return Ok(());
         }
         let (name, here) = (&topic.name, &self.broker_group);
-        if !topic.placement.is_empty() && !topic.placement.contains(here) {
+        let is_owner = match is_remoting_record(record) || !self.consumer.ordered {
+            // A remoting producer has chosen the broker group itself.
+            true => topic.placement.contains(here),
+            false => topic.placement.iter().max_by_key(|name| rank(name, message_group)) == Some(here),
+        };
+        if !topic.placement.is_empty() && !is_owner {
             return Err(format!(
-                "the message groups of topic {name:?} have moved out of broker group {here:?}; send the message again"
+                "its message group in topic {name:?} has moved out of broker group {here:?}; send the message again"
             ));
         }
         // A drain makes the copy read-only before it changes the placement.

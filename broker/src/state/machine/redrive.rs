@@ -41,8 +41,9 @@ impl Machine {
         }
         redriven.insert(key.queue, queue_offset, batch);
         let mut deliveries = self.deliveries.lock();
-        for other in self.groups.iter().filter(|other| other.id != group.id) {
-            deliveries.skip_if_next(ProgressKey { group: other.key(), queue }, next, batch);
+        let others = deliveries.subscriptions_of(queue.topic_id).filter(|other| other.group.id != group.id);
+        for other in Vec::from_iter(others) {
+            deliveries.skip_if_next(ProgressKey { group: other.group, queue }, next, batch);
         }
         Ok(())
     }
