@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use mq_protocol::feature_level::SUBSCRIPTIONS;
 use mq_raft::recovery::command::ForceRecover;
+use mq_raft::recovery::{Origin, Recovery};
 use mq_raft::{GroupConfig, MakeApply};
 use mq_store::{Backend, QueueConfig};
 
+use crate::Deps;
 use crate::cluster::acl;
 use crate::config::{BrokerConfig, Config};
 use crate::server::group_config;
@@ -26,6 +28,16 @@ pub fn force_recover(config: &Config, names: &[String], confirmed: bool) -> Resu
     let (data, tls) = (&config.data, &config.node_tls);
     ForceRecover { data, tls, groups, make_apply, consequences: CONSEQUENCES, confirmed }.run()?;
     warn_of_client_offsets("the time printed above");
+    Ok(())
+}
+
+/// Like a confirmed [`force_recover`] of all groups, for a broker that runs with `deps`. Asks no other member.
+#[doc(hidden)]
+pub fn force_recover_with(config: &BrokerConfig, deps: &Deps) -> Result<(), Box<dyn Error>> {
+    for group in select_groups(config, &[])? {
+        Recovery::open(&group, &deps.fs, &make_apply(deps.backend))?
+            .take_over(Origin::Survivor, &deps.random)?;
+    }
     Ok(())
 }
 

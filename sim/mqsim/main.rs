@@ -37,7 +37,7 @@ enum Command {
         /// Runs brokers and name servers against the model of their clients, instead of one Raft group.
         #[arg(long)]
         broker: bool,
-        /// Runs only the steps with these indexes.
+        /// Runs only the steps with these indexes, such as `0,4,5`.
         #[arg(long, value_name = "INDEXES", value_delimiter = ',', num_args = 0.., requires = "broker")]
         steps: Option<Vec<usize>>,
         /// Prints the log, optionally with a filter such as `info,mq_raft=debug,disk=debug`. The run stays the same.
@@ -89,6 +89,13 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Command::Run { seed, broker, steps, trace } => {
+            if let Some(index) = steps.iter().flatten().find(|index| **index >= broker::step_count(seed)) {
+                eprintln!(
+                    "error: seed {seed} has no step {index}; its last is {}",
+                    broker::step_count(seed) - 1
+                );
+                return ExitCode::from(2);
+            }
             let target = Target { seed, broker, steps };
             trace::install(trace.unwrap_or_default());
             let summary = mq_sim::run(seed, || {

@@ -8,12 +8,14 @@ use mq_model::{Checked, Millis, QueueId, retry_topic};
 use mq_remoting::request;
 use serde_json::json;
 
+use super::groups::delete_group;
 use super::plan::{GroupPlan, Style};
 use super::produce::TAG;
 use super::receive::Held;
 use super::wire::frame;
 use super::{Outcome, Patience, Run, note, servers};
 
+const BROADCASTER: &str = "broadcaster";
 const HEARTBEAT_INTERVAL: Millis = 30_000;
 /// Each failure costs requests, and each wait for a retry an audit. An application recovers after that many.
 const FAILURES_MAX: u32 = 1_500;
@@ -164,11 +166,15 @@ impl Run {
     /// Consumes until the group is owed nothing, and skips the waits for retries.
     pub(super) async fn consume_all(&mut self, index: usize) -> Checked<usize> {
         let (name, mut patience) = (self.consumers[index].plan.name.clone(), Patience::new());
-        let (mut total, mut waits) = (0, 0);
+        let (mut total, mut waits, is_lite) = (0, 0, self.consumers[index].plan.style == Style::LitePull);
         loop {
             let count = self.consume_once(index, true).await?;
             self.audit(true).await?;
-            let Err(violation) = self.model.check_caught_up(&name) else { return Ok(total + count) };
+            let Err(violation) =
+                self.model.check_caught_up(&name).and_then(|()| self.model.check_no_lag(&name, is_lite))
+            else {
+                return Ok(total + count);
+            };
             total += count;
             let wait = self.model.last_wait(&name).max(self.consumers[index].locked_until);
             if wait > servers::now() {
@@ -243,6 +249,53 @@ impl Run {
         self.audit(true).await?;
         self.consumers[consumer].plan.style = style;
         self.model.restyled(&name, style == Style::Simple || from_first);
+        Ok(Some(String::new()))
+    }
+
+    /// Runs a broadcasting pull consumer for a while, which must subscribe to nothing.
+    pub(super) async fn broadcast(&mut self) -> Outcome {
+        let topic = self.dice.choose(&self.plan.topics).expect("a topic").name;
+        let copies = self.copies.keys().filter(|(name, _)| name == topic);
+        let broker_groups = Vec::from_iter(copies.map(|(_, broker_group)| *broker_group));
+        let [pulls_first, is_reset, is_deleted] = [(); 3].map(|()| self.dice.coin());
+        note(&format!("{topic}, pulls first: {pulls_first}, reset: {is_reset}, deleted: {is_deleted}"));
+        self.faults.cancel();
+        let subscription =
+            json!({ "topic": topic, "subString": "*", "expressionType": "TAG", "subVersion": 1 });
+        let data = json!({
+            "groupName": BROADCASTER, "consumeType": "CONSUME_ACTIVELY", "messageModel": "BROADCASTING",
+            "subscriptionDataSet": [subscription],
+        });
+        let heartbeat = frame(request::HEART_BEAT)
+            .with_json(&json!({ "clientID": BROADCASTER, "consumerDataSet": [data] }));
+        let pull = super::work::pull(BROADCASTER, topic, 0, 0);
+        let reset =
+            frame(request::INVOKE_BROKER_TO_RESET_OFFSET).with("topic", topic).with("group", BROADCASTER);
+        let requests = [
+            pulls_first.then(|| pull.clone()),
+            Some(heartbeat),
+            Some(pull),
+            is_reset.then(|| reset.with("timestamp", 0).with("isForce", true)),
+            Some(
+                frame(request::UNREGISTER_CLIENT)
+                    .with("clientID", BROADCASTER)
+                    .with("consumerGroup", BROADCASTER),
+            ),
+        ];
+        self.faults.is_suspended = true;
+        for request in requests.into_iter().flatten() {
+            for broker_group in &broker_groups {
+                self.call((BROADCASTER, broker_group), request.clone()).await?;
+            }
+        }
+        self.wire.disconnect(BROADCASTER);
+        if is_deleted {
+            self.delete_everywhere(BROADCASTER, async |admin, group| {
+                delete_group(admin, group, BROADCASTER.to_owned()).await
+            })
+            .await?;
+        }
+        self.faults.is_suspended = false;
         Ok(Some(String::new()))
     }
 

@@ -106,7 +106,9 @@ impl Run {
         note(&format!("{fault:?} of {victims:?}"));
         let [delay, outage] =
             [self.dice.below(5_000), self.dice.scale(1_000, 3_000_000)].map(Duration::from_micros);
-        let end = if fault == Fault::Kill { End::Kill } else { End::PowerCut };
+        // After a torn write, the others would wait for the stopped member.
+        let end =
+            if fault == Fault::Kill || self.cluster.stopped.is_some() { End::Kill } else { End::PowerCut };
         self.faults.crash = Some(std::thread::spawn(move || {
             std::thread::sleep(delay);
             victims.iter().for_each(|server| server.crash(end));
@@ -163,10 +165,15 @@ impl Run {
             return self.start_member().await;
         }
         self.faults.cancel();
+        let moment = self.moment().await?;
+        // A follower may be a moment behind.
+        tokio::time::sleep(Duration::from_millis(200)).await;
         let server = self.cluster.brokers.remove(self.dice.below(self.cluster.brokers.len() as u64) as usize);
         server.crash(self.dice.pick([End::Kill, End::PowerCut]));
         let description = format!("stop {server:?}");
         (self.cluster.stopped, self.faults.is_disturbed) = (Some(server), true);
+        self.recovered().await?;
+        self.recovery.stopped_at = self.confirm(moment).await?;
         Ok(Some(description))
     }
 
@@ -179,7 +186,7 @@ impl Run {
         self.recovered().await.map(|()| Some(format!("start {server:?}")))
     }
 
-    fn wrong_clock(&self) -> Option<&Arc<Server>> {
+    pub(super) fn wrong_clock(&self) -> Option<&Arc<Server>> {
         self.cluster.all().find(|server| server.clock_error.load(Ordering::Relaxed) != 0)
     }
 

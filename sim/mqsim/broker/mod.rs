@@ -55,7 +55,7 @@ struct Run {
     producer: produce::Producer,
     consumers: Vec<consume::Consumer>,
     retention: space::Retention,
-    backup: Option<recovery::Backup>,
+    recovery: recovery::Recovery,
     /// The broker groups that are not retired.
     broker_groups: Vec<&'static str>,
     /// The copies of the topics, as last listed.
@@ -87,7 +87,7 @@ pub async fn run(seed: u64, selection: Option<&[usize]>) -> String {
     result.await.unwrap_or_else(|violation| panic!("{violation}"));
     let progress = mq_sim::progress();
     format!(
-        "{:?}, {:.0?}, {} steps, trace {:016x}; exceptions {:?}; operations {}",
+        "{:?}, {:.0?}, {} thread switches, trace {:016x}; exceptions {:?}; operations {}",
         plan.layout,
         progress.time,
         progress.steps,
@@ -95,6 +95,11 @@ pub async fn run(seed: u64, selection: Option<&[usize]>) -> String {
         run.model.exceptions,
         Vec::from_iter(done).join(",")
     )
+}
+
+/// Returns the number of steps that a seed draws.
+pub fn step_count(seed: u64) -> usize {
+    Plan::draw(seed).steps.len()
 }
 
 /// Returns the plan and the steps that had an effect, each on a line that starts with its index.
@@ -116,7 +121,7 @@ impl Run {
             producer: produce::Producer::default(),
             consumers: plan.groups.iter().map(consume::Consumer::new).collect(),
             retention: space::Retention::default(),
-            backup: None,
+            recovery: recovery::Recovery::default(),
             broker_groups: plan.broker_groups.to_vec(),
             copies: BTreeMap::new(),
             changes: 0,

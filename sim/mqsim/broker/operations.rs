@@ -31,6 +31,8 @@ pub const RANDOM: &[Operation] = operations! {
     seek: 40 % x 2,
     restart_consumer: 50 % x 2,
     change_style: 30 % x 2,
+    broadcast: 30 % x 1,
+    update_system_topic: 30 % x 1,
     resize: 40 % x 2,
     extend: 50 % x 2,
     recreate_topic: 30 % x 1,
@@ -51,6 +53,8 @@ pub const RANDOM: &[Operation] = operations! {
     reload: 30 % x 1,
     back_up: 30 % x 1,
     restore: 100 % x 1,
+    force_recover: 40 % x 2,
+    replace_member: 30 % x 1,
 };
 
 /// These end a run, in this order.

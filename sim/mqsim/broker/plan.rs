@@ -165,7 +165,7 @@ fn draw_groups(dice: &Dice, topics: &[TopicPlan]) -> Vec<GroupPlan> {
         let mut names = Vec::from_iter([first].into_iter().chain(others).map(|topic| topic.name.to_owned()));
         names.extend(
             dice.choose(&groups)
-                .filter(|_| dice.percent(10))
+                .filter(|_| dice.percent(30))
                 .map(|other| mq_model::dead_letter_topic(&other.name)),
         );
         let style = dice.pick([

@@ -231,7 +231,9 @@ impl Run {
             self.remoting((&self.consumers[consumer].client_id(), id.broker_group), commit).await.is_ok();
         let is_stale = self.may_look_stale(consumer, id, offset);
         self.model.exceptions.extend(is_stale.then_some(Exception::StaleCommit));
+        // After a reset, a lite pull consumer can commit an offset that it has not fetched again.
         let is_certain = follows_pull
+            && offset <= self.consumers[consumer].positions[id].next
             && is_sent
             && !is_stale
             && faults == self.faults.client_faults
@@ -247,7 +249,7 @@ impl Run {
             self.copies.get(&(id.topic.clone(), id.broker_group)).is_some_and(|info| info.incarnation > 1);
         let is_first = self.model.queue(id).is_some_and(|queue| !queue.has_offset(&plan.name));
         let is_doubtful = stale_offsets.contains(&(id.clone(), offset))
-            || (is_first && (is_recreated || self.backup.is_some()));
+            || (is_first && (is_recreated || self.recovery.has_happened));
         plan.style == Style::LitePull && is_doubtful
     }
 

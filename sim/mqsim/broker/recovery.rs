@@ -1,5 +1,8 @@
-//! Backups, and their restore under running clients.
+//! Lost disks under running clients: replaced members, forced recoveries, and restored backups.
 
+use std::sync::Arc;
+
+use mq_client::admin::{Admin, AdminError, MemberGroup};
 use mq_model::{Checked, Log, Model, violation};
 use mq_protocol::backup;
 use mq_protocol::cluster::{BackupGroup, BackupManifest};
@@ -8,46 +11,69 @@ use mq_store::fs::{OpenMode, write_file};
 
 use super::plan::Layout;
 use super::produce::Producer;
+use super::servers::Server;
 use super::space::Rules;
-use super::{Outcome, Run, servers};
+use super::{Outcome, PATIENCE, Patience, Run, note, servers};
 use crate::node::End;
 
-pub struct Backup {
-    files: Vec<(BackupGroup, Vec<u8>)>,
+#[derive(Default)]
+pub struct Recovery {
+    backup: Option<(Moment, Vec<(BackupGroup, Vec<u8>)>)>,
+    /// What the stopped member has.
+    pub stopped_at: Option<Moment>,
+    pub has_happened: bool,
+}
+
+/// The state that a backup or a stopped member has.
+#[derive(Clone)]
+pub struct Moment {
     model: Model,
     producer: Producer,
     rules: Rules,
     logs: Vec<Log>,
+    changes: u64,
 }
 
 impl Run {
+    pub(super) async fn moment(&mut self) -> Checked<Moment> {
+        self.audit(true).await?;
+        Ok(Moment {
+            model: self.model.clone(),
+            producer: self.producer.clone(),
+            rules: self.retention.rules,
+            logs: self.retention.logs.clone(),
+            changes: self.changes,
+        })
+    }
+
+    /// Returns a moment if no queue has changed since. Otherwise the model cannot know what a copy has.
+    pub(super) async fn confirm(&mut self, moment: Moment) -> Checked<Option<Moment>> {
+        self.observe().await?;
+        Ok((moment.changes == self.changes && self.has_all_broker_groups()).then_some(moment))
+    }
+
+    fn has_all_broker_groups(&self) -> bool {
+        self.broker_groups == self.plan.broker_groups
+    }
+
     pub(super) async fn back_up(&mut self) -> Outcome {
-        if self.plan.layout != Layout::One || self.broker_groups != self.plan.broker_groups {
+        if self.plan.layout == Layout::Pair || !self.has_all_broker_groups() {
             return Ok(None);
         }
         self.faults.cancel();
-        self.audit(true).await?;
-        let (model, changes, mut files) = (self.model.clone(), self.changes, Vec::new());
+        let (moment, mut files) = (self.moment().await?, Vec::new());
         for group in self.plan.broker_groups {
             files.push(self.copy_group(group).await?);
         }
-        // The model must know what the backup has.
-        self.observe().await?;
-        if changes == self.changes {
-            self.backup = Some(Backup {
-                files,
-                model,
-                producer: self.producer.clone(),
-                rules: self.retention.rules,
-                logs: self.retention.logs.clone(),
-            });
+        if let Some(moment) = self.confirm(moment).await? {
+            self.recovery.backup = Some((moment, files));
         }
         Ok(Some(String::new()))
     }
 
     async fn copy_group(&mut self, group: &str) -> Checked<(BackupGroup, Vec<u8>)> {
-        let address = self.cluster.brokers[0].address(10_911);
-        let copy = async |admin: &mq_client::admin::Admin| {
+        let address = self.dice.choose(&self.cluster.brokers).expect("a broker").address(10_911);
+        let copy = async |admin: &Admin| {
             let (mut copy, mut bytes) = (admin.copy_group(&address, Some(group)).await?, Vec::new());
             loop {
                 let response = copy.next_response().await?;
@@ -57,40 +83,89 @@ impl Run {
                 }
             }
         };
-        self.must("back up", copy).await
+        let patience = Patience::new();
+        loop {
+            // A member that has just lost its leader fails, and `mqadmin` tries another.
+            match copy(&self.admin).await {
+                Ok(copy) => return Ok(copy),
+                Err::<_, AdminError>(error) => {
+                    patience.wait(violation!(Progress, "failed to back up: {error}")).await?
+                }
+            }
+        }
     }
 
-    /// Restores the brokers, and starts empty name servers.
+    /// Restores one broker, and starts empty name servers.
     pub(super) async fn restore(&mut self) -> Outcome {
-        let Some(backup) = self.backup.take() else { return Ok(None) };
-        self.faults.cancel();
+        let Some((moment, files)) = self.recovery.backup.clone() else { return Ok(None) };
+        self.prepare_recovery().await?;
         for server in self.cluster.all() {
             server.crash(End::Kill);
-            server.wipe();
         }
-        let (dir, broker) = (tempfile::tempdir().expect("a temporary directory"), &self.cluster.brokers[0]);
+        self.cluster.brokers.extend(self.cluster.stopped.take());
+        self.cluster.all().for_each(|server| server.wipe(false));
+        let (dir, broker) =
+            (tempfile::tempdir().expect("a temporary directory"), self.cluster.brokers[0].clone());
         let write = |name: &str, bytes: &[u8]| {
             write_file(&OsFileSystem, &dir.path().join(name), OpenMode::Create, bytes)
                 .expect("a writable directory")
         };
-        backup.files.iter().for_each(|(group, bytes)| {
+        files.iter().for_each(|(group, bytes)| {
             write(&backup::file_name(&group.name, false).expect("a valid name"), bytes)
         });
-        let groups = backup.files.iter().map(|(group, _)| group.clone()).collect();
+        let groups = files.into_iter().map(|(group, _)| group).collect();
         write(backup::MANIFEST, &backup::encode(&BackupManifest { started_ms: servers::now(), groups }));
         let restored = mq_broker::restore::restore_with(&broker.broker_config(), dir.path(), broker.deps());
         drop(dir);
         restored.map_err(|error| violation!(Progress, "failed to restore: {error}"))?;
-        self.cluster.all().for_each(|server| server.start());
-        (self.admin, self.broker_groups, self.faults.is_disturbed) =
-            (self.cluster.admin(), self.plan.broker_groups.to_vec(), true);
-        self.model().restored(&backup.model);
-        self.retention.restored(backup.rules, &backup.logs);
-        self.producer.pending.clone_from(&backup.producer.pending);
+        self.cluster.name_servers.iter().for_each(|server| server.start());
+        (self.admin, self.broker_groups) = (self.cluster.admin(), self.plan.broker_groups.to_vec());
+        self.return_to(&moment, &broker).await
+    }
+
+    /// Loses the disks of two brokers, and recovers from the one that was stopped earlier. Without one, only stops it.
+    pub(super) async fn force_recover(&mut self) -> Outcome {
+        let is_possible = self.plan.layout == Layout::Three && self.has_all_broker_groups();
+        if is_possible && self.cluster.stopped.is_none() {
+            return self.stop_or_start_member().await;
+        }
+        let Some((moment, survivor)) =
+            self.recovery.stopped_at.take().zip(self.cluster.stopped.clone()).filter(|_| is_possible)
+        else {
+            return Ok(None);
+        };
+        note(&format!("from {survivor:?}"));
+        self.prepare_recovery().await?;
+        self.cluster.brokers.iter().for_each(|broker| broker.crash(End::PowerCut));
+        self.cluster.brokers.extend(self.cluster.stopped.take());
+        mq_broker::recovery::force_recover_with(&survivor.broker_config(), &survivor.deps())
+            .map_err(|error| violation!(Progress, "failed to recover: {error}"))?;
+        self.return_to(&moment, &survivor).await
+    }
+
+    async fn prepare_recovery(&mut self) -> Checked {
+        self.faults.cancel();
+        // A group of one follows its only clock.
+        if self.wrong_clock().is_some() {
+            self.set_clock().await?;
+        }
+        Ok(())
+    }
+
+    /// Starts the only member, adds the other brokers with empty disks, and takes the model back.
+    async fn return_to(&mut self, moment: &Moment, member: &Arc<Server>) -> Outcome {
+        member.start();
+        (self.faults.is_disturbed, self.recovery.has_happened) = (true, true);
+        for broker in self.cluster.brokers.clone().iter().filter(|broker| broker.name != member.name) {
+            self.rejoin(broker).await?;
+        }
+        self.model().restored(&moment.model);
+        self.retention.restored(moment.rules, &moment.logs);
+        self.producer.pending.clone_from(&moment.producer.pending);
         // Handles from before a restore are void.
         self.producer.pending.iter_mut().for_each(|pending| pending.valid_until = 0);
         self.recovered().await?;
-        self.set_rules(backup.rules).await?;
+        self.set_rules(moment.rules).await?;
         for consumer in &mut self.consumers {
             // The model has no fate for the replay of a consumer that is behind the backup.
             let is_kept = |id: &_, next| {
@@ -99,7 +174,41 @@ impl Run {
             consumer.positions.retain(|id, position| is_kept(id, position.next));
             consumer.outdate(|_| true);
         }
-        self.backup = Some(backup);
         Ok(Some(String::new()))
+    }
+
+    /// Loses the disk of one of three brokers.
+    pub(super) async fn replace_member(&mut self) -> Outcome {
+        if self.plan.layout != Layout::Three
+            || self.cluster.stopped.is_some()
+            || !self.has_all_broker_groups()
+        {
+            return Ok(None);
+        }
+        self.prepare_recovery().await?;
+        let broker = self.dice.choose(&self.cluster.brokers).expect("a broker").clone();
+        note(&broker.name);
+        self.retention.sample(&self.cluster);
+        broker.crash(End::PowerCut);
+        self.faults.is_disturbed = true;
+        self.rejoin(&broker).await.map(|()| Some(String::new()))
+    }
+
+    /// Starts a broker with an empty disk, and adds it as `mqadmin joinNode` does.
+    async fn rejoin(&mut self, broker: &Arc<Server>) -> Checked {
+        broker.wipe(true);
+        broker.start();
+        for name in self.broker_groups.clone() {
+            let (group, address) = (MemberGroup::Broker(name.to_owned()), broker.address(10_912));
+            let join = async |admin: &Admin| {
+                admin.join_member(&group, &broker.name, &address, PATIENCE, |step| tracing::info!(step)).await
+            };
+            let patience = Patience::new();
+            // An unsafe change is rejected, as while the group elects a leader.
+            while let Err(error) = join(&self.admin).await {
+                patience.wait(violation!(Progress, "failed to add {broker:?} to {name}: {error}")).await?;
+            }
+        }
+        Ok(())
     }
 }

@@ -61,6 +61,8 @@ struct State {
     fs: CrashingFs,
     process: Option<Process>,
     shutdown: Shutdown,
+    /// It founds no group, but waits to be added.
+    joins: bool,
     /// Set while it serves.
     runtime: Option<tokio::runtime::Handle>,
 }
@@ -73,7 +75,7 @@ impl Cluster {
                     (format!("{prefix}{number}"), Host(Ipv4Addr::new(127, 0, network, number)));
                 let server =
                     Arc::new(Server { name, host, plan, clock_error: 0.into(), state: Mutex::default() });
-                server.wipe();
+                server.wipe(false);
                 server.start();
                 server
             }))
@@ -156,10 +158,10 @@ impl Server {
     }
 
     /// Replaces the disk of a server that is not running.
-    pub fn wipe(&self) {
+    pub fn wipe(&self, joins: bool) {
         let fs = CrashingFs::new();
         fs.set_capacity(self.plan.disk_bytes, 0);
-        self.state.lock().fs = fs;
+        *self.state.lock() = State { fs, joins, ..State::default() };
     }
 
     pub fn start(self: &Arc<Self>) {
@@ -240,7 +242,8 @@ impl Server {
     }
 
     fn common_settings(&self) -> String {
-        format!("cluster = 'simulated'\nnode = '{}'\ndata = '{DATA}'\ntls.mode = 'off'\n", self.name)
+        let (name, joins) = (&self.name, self.state.lock().joins);
+        format!("cluster = 'simulated'\nnode = '{name}'\njoin = {joins}\ndata = '{DATA}'\ntls.mode = 'off'\n")
     }
 
     fn group_tables(&self) -> String {

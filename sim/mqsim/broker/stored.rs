@@ -278,7 +278,8 @@ impl Run {
         if self.plan.segment_size > 1 << 20 {
             return Ok(None);
         }
-        self.faults.cancel();
+        // The duplicates of retried sends would stay in the last segments.
+        self.faults.is_suspended = true;
         self.fill_to(0).await?;
         for consumer in 0..self.consumers.len() {
             self.remove_group(consumer, true).await?;

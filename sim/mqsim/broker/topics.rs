@@ -6,8 +6,10 @@ use mq_client::admin::{Admin, AdminError, DrainOptions, OperationError, RetireOp
 use mq_model::{Checked, require, violation};
 use mq_protocol::MessageType;
 use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest};
+use mq_remoting::request;
 
 use super::plan::TopicPlan;
+use super::wire::frame;
 use super::{Outcome, PATIENCE, Run, note};
 
 pub fn cause(error: OperationError) -> AdminError {
@@ -67,6 +69,17 @@ impl Run {
             Scope::Default,
         )
         .await
+    }
+
+    /// Gives a retry or dead-letter topic the defaults of RocketMQ's `updateTopic`.
+    pub(super) async fn update_system_topic(&mut self) -> Outcome {
+        let copies =
+            self.copies.iter().filter(|((name, _), info)| name.starts_with('%') && info.is_writable());
+        let Some(((name, broker_group), _)) = self.dice.choose(copies) else { return Ok(None) };
+        let (name, broker_group) = (name.clone(), *broker_group);
+        let update = frame(request::UPDATE_AND_CREATE_TOPIC).with("topic", &name).with("perm", 6);
+        self.call(("tools", broker_group), update.with("readQueueNums", 8).with("writeQueueNums", 8)).await?;
+        Ok(Some(format!("{name} in {broker_group}")))
     }
 
     /// Gives a broker group a writable copy, which also cancels a drain.

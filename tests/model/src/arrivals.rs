@@ -133,6 +133,7 @@ impl Model {
             matches: true,
             key: None,
             is_released: true,
+            may_be_released: true,
             is_redriven: false,
         };
         (0..count).for_each(|_| self.append(id, entry.clone(), Fate::Optional));
@@ -181,6 +182,7 @@ impl Model {
             matches,
             key,
             is_released: false,
+            may_be_released: false,
             is_redriven: false,
         };
         self.messages.entry(number).and_modify(|(_, places)| places.push((id.clone(), offset)));

@@ -21,6 +21,9 @@ impl Model {
                 let slots = (0..queue.entries.len()).map(|at| Slot { fate: fate(at), ..Slot::default() });
                 Reader { slots: slots.collect(), ..Reader::default() }
             });
+            if !self.groups[name].starts_at_oldest && queue.min > 0 {
+                reader.start = queue.entries.len();
+            }
             if !self.groups[name].starts_at_oldest && !reader.has_offset && queue.min > 0 {
                 reader
                     .slots
@@ -100,8 +103,8 @@ impl Model {
             }
         }
         let queue = self.topics.get_mut(&id.topic).and_then(|topic| topic.queues.get_mut(id));
-        queue.and_then(|queue| queue.readers.get_mut(name)).expect("the reset has subscribed").has_offset =
-            true;
+        let reader = queue.and_then(|queue| queue.readers.get_mut(name)).expect("the reset has subscribed");
+        reader.has_offset = true;
     }
 
     /// Records whether the last reset of a topic covered only some queues.
@@ -145,17 +148,20 @@ impl Model {
 
     /// Deletes a consumer group with its offsets. Its retry and dead-letter topics stay.
     pub fn group_deleted(&mut self, name: &str) {
-        self.groups.remove(name);
-        for topic in self.topics.values_mut() {
-            topic.balances.remove(name);
-            for queue in topic.queues.values_mut() {
+        let Some(group) = self.groups.remove(name) else { return };
+        for topic in self.topics.values_mut().filter(|topic| topic.was_subscribed(name)) {
+            for id in Vec::from_iter(topic.queues.keys().cloned()) {
+                let offsets = 0..topic.queues[&id].entries.len();
+                let unread = Vec::from_iter(offsets.map(|at| topic.is_unread((name, &group), (&id, at))));
+                let queue = topic.queues.get_mut(&id).expect("it was listed");
+                let covers = queue.is_covered_by(name);
                 let slots = queue.readers.remove(name).into_iter().flat_map(|reader| reader.slots);
-                queue
-                    .entries
-                    .iter_mut()
-                    .zip(slots)
-                    .for_each(|(entry, slot)| entry.is_released |= slot.is_settled());
+                for ((entry, slot), is_unread) in queue.entries.iter_mut().zip(slots).zip(unread) {
+                    entry.is_released |= covers && slot.is_settled();
+                    entry.may_be_released |= !is_unread;
+                }
             }
+            topic.balances.remove(name);
         }
         let own = [retry_topic(name), dead_letter_topic(name)];
         self.promises

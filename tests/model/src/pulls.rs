@@ -48,7 +48,9 @@ impl Model {
             let (found, is_for) =
                 (returned.next_if(|message| message.0 == at), entry.is_for(&id.topic, (name, group)));
             let Some(&(_, number, retries)) = found else {
-                let is_missing = is_for && at >= queue.min && !matches!(fate, Fate::Settled(_));
+                let may_be_settled = fate == Fate::Optional && queue.readers[name].slots[at].is_sent_back;
+                let is_missing =
+                    is_for && at >= queue.min && !matches!(fate, Fate::Settled(_)) && !may_be_settled;
                 require!(
                     Balance,
                     !is_missing,
@@ -119,6 +121,7 @@ impl Model {
     pub fn committed(&mut self, name: &str, id: &QueueId, offset: usize, is_certain: bool) {
         let open =
             self.queue(id).into_iter().flat_map(|queue| queue.open(name)).take_while(|(at, ..)| *at < offset);
+        let open = open.filter(|(.., slot)| slot.fate != Fate::Committed { is_certain });
         for (at, store_time, fate) in
             Vec::from_iter(open.map(|(at, entry, slot)| (at, entry.store_time, slot.fate)))
         {
@@ -157,7 +160,13 @@ impl Model {
         if let Some(first) = pending.find(|first| first.topic == topic && first.cause == promise.cause) {
             first.due = first.due.or(due.take());
         }
-        if !std::mem::replace(&mut self.change(group, place).is_sent_back, true) {
+        // It also settles an earlier consumer's delivery of the message, without a commit.
+        let may_settle = self.topics[&place.0.topic].balances[group].lost > 0;
+        let slot = self.change(group, place);
+        if may_settle && slot.fate == Fate::Pulled {
+            slot.fate = Fate::Optional;
+        }
+        if !std::mem::replace(&mut slot.is_sent_back, true) {
             self.promise(number, Promise { due, ..promise });
         }
     }

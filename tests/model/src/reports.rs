@@ -136,6 +136,22 @@ impl Model {
         }
     }
 
+    /// Fails while a group that has processed all its messages is reported to have any left. A lite pull consumer commits only what
+    /// the application has polled.
+    pub fn check_no_lag(&self, name: &str, is_lite: bool) -> Checked {
+        for topic in self.topics.values().filter(|topic| topic.is_subscribed(name)) {
+            for (id, queue) in &topic.queues {
+                let Some((at, entry, slot)) = queue.open(name).next() else { continue };
+                require!(
+                    Progress,
+                    is_lite && entry.is_for(&id.topic, (name, &self.groups[name])),
+                    "{name} has finished, but lags from {entry:?} at {at} in {id:?}: {slot:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the message of an entry, if it is retained and has never been in another queue or waited for one.
     pub fn only_copy(&self, (id, offset): &Place) -> Option<u64> {
         let queue = self.queue(id).filter(|queue| queue.min <= *offset)?;

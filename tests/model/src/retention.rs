@@ -40,17 +40,23 @@ impl Model {
                 && topic.balances[name].round != round
                 && entry.is_for(&id.topic, (name, &self.groups[name]))
         };
-        topic.subscribers().any(is_needed_by) || (topic.first_subscribed.is_none() && !entry.is_released)
+        let is_unread_by = |name: &String| {
+            topic.is_unread((name, &self.groups[name]), (id, at))
+                && queue.readers[name].slots[at].round != round
+        };
+        let awaits_operator = topic.first_subscribed.is_none()
+            || (dead_letter_owner(&id.topic).is_some() && topic.balances.keys().all(is_unread_by));
+        topic.subscribers().any(is_needed_by)
+            || (awaits_operator && !entry.is_released && !entry.may_be_released)
     }
 
     pub(crate) fn may_be_needed(&self, id: &QueueId, at: usize) -> bool {
         let topic = &self.topics[&id.topic];
         let queue = &topic.queues[id];
-        if topic.subscribers().next().is_some() {
-            return topic.subscribers().any(|name| !queue.readers[name].slots[at].is_settled());
-        }
+        let is_settled = |name: &String| queue.readers[name].slots[at].is_settled();
         let waits = dead_letter_owner(&id.topic).is_some() || topic.first_subscribed.is_none();
-        waits && !queue.entries[at].is_released
+        let is_read = topic.balances.keys().any(|name| is_settled(name) && queue.is_covered_by(name));
+        !topic.subscribers().all(is_settled) || (waits && !is_read && !queue.entries[at].is_released)
     }
 
     /// Books the entries that have been purged, and returns their number.

@@ -34,6 +34,8 @@ pub struct Entry {
     pub key: Option<(u32, u32)>,
     /// A dead letter that was redriven, or read by a group that is now deleted.
     pub is_released: bool,
+    /// A group that is now deleted may have read it.
+    pub may_be_released: bool,
     pub is_redriven: bool,
 }
 
@@ -131,6 +133,8 @@ pub(crate) struct Reader {
     /// All slots below it are settled.
     pub first_open: usize,
     pub has_offset: bool,
+    /// Its subscription begins no later than this.
+    pub start: usize,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -156,6 +160,11 @@ impl Queue {
                 .map(|at| (at, &self.entries[at], &reader.slots[at]))
                 .filter(|(.., slot)| !slot.is_settled())
         })
+    }
+
+    /// Returns whether a group is certain to have started at or before the oldest retained entry.
+    pub(crate) fn is_covered_by(&self, group: &str) -> bool {
+        self.readers[group].start <= self.min
     }
 
     pub fn has_offset(&self, group: &str) -> bool {
@@ -215,6 +224,17 @@ impl Topic {
 
     pub fn was_subscribed(&self, group: &str) -> bool {
         self.balances.contains_key(group)
+    }
+
+    /// Returns whether a present or former subscriber is certain to have neither read nor skipped an entry.
+    pub(crate) fn is_unread(&self, (name, group): (&str, &Group), (id, at): (&QueueId, usize)) -> bool {
+        let queue = &self.queues[id];
+        let Slot { fate, round, .. } = queue.readers[name].slots[at];
+        let is_before_start =
+            round.is_none() && matches!(fate, Fate::Optional | Fate::Settled(Outcome::Passed));
+        (fate == Fate::Owed || is_before_start)
+            && self.balances[name].lost == 0
+            && queue.entries[at].is_for(&id.topic, (name, group))
     }
 
     pub fn subscribers(&self) -> impl Iterator<Item = &String> {
