@@ -20,7 +20,7 @@ use crate::group::consume::{
     Admission, ConsumeService, Correction, Filter, Mode, QueueName, QueueRead, ResetTo,
 };
 use crate::group::{BrokerGroup, OpenState};
-use crate::model::{BrokerError, Delivery, Error, ErrorCode, RequestContext, Resource, Result};
+use crate::model::{BrokerError, Delivery, Error, ErrorCode, PullResponse, RequestContext, Resource, Result};
 use crate::state::keys::ProgressKey;
 use crate::state::{Member, StateView};
 
@@ -351,15 +351,7 @@ impl BrokerService {
             let next_offset = Box::pin(attempt.correct_offset(response.next_offset, range.0)).await?;
             return Ok(Pulled { next_offset, ..unmoved(PullStatus::Moved) });
         }
-        if let Some(key) = attempt.key.filter(|key| attempt.is_clustering(*key)) {
-            consumer.omit_popped(key, pull.offset, attempt.is_push, &mut response);
-            if pull.lite
-                && response.messages.is_empty()
-                && let Err(error) = consumer.pass_excluded(key, read, response.next_offset).await
-            {
-                tracing::debug!(group = broker.name, %error, "failed to pass excluded messages; the next pull retries");
-            }
-        }
+        attempt.reconcile_cursor(read, &mut response).await;
         let (GroupQueue { group, topic, .. }, is_tool) = (&pull.source, pull.source.is_system_group());
         let has_messages = !is_tool && !response.messages.is_empty();
         if let Some(topic) = has_messages.then(|| view.topic(&topic.namespace, &topic.name)).flatten() {
@@ -422,6 +414,19 @@ impl<'a> Attempt<'a> {
         let independent =
             self.cx.client.address.filter(|_| !self.is_member).map(|address| address.to_string());
         self.open.consumer.record_pull(key, self.pull.offset..end, independent.as_deref());
+    }
+
+    /// Omits the messages that the group has settled by pops, and passes those that a lite pull consumer never gets.
+    async fn reconcile_cursor(&self, read: QueueRead<'_>, response: &mut PullResponse) {
+        let Some(key) = self.key.filter(|key| self.is_clustering(*key)) else { return };
+        let consumer = &self.open.consumer;
+        consumer.omit_popped(key, self.pull.offset, self.is_push, response);
+        if self.pull.lite
+            && response.messages.is_empty()
+            && let Err(error) = consumer.pass_excluded(key, read, response.next_offset).await
+        {
+            tracing::debug!(%error, "failed to pass excluded messages; the next pull retries");
+        }
     }
 
     /// Moves the consumer to the oldest message, or a push consumer to its group's offset.

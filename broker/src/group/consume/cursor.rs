@@ -226,8 +226,9 @@ impl ConsumeService {
             self.flush_commit(key, term, deadline).await?;
         }
         let unchanged = || {
-            let retained = offset.max(self.view.queue_range(key.queue).0);
-            self.cursor(key).is_some_and(|cursor| cursor.offset == retained || cursor.position() == offset)
+            let (min, _) = self.view.queue_range(key.queue);
+            self.cursor(key)
+                .is_some_and(|cursor| [cursor.offset, cursor.position().max(min)].contains(&offset.max(min)))
         };
         // Idle consumers repeat their offsets every few seconds, which must not grow the log.
         if unchanged() {

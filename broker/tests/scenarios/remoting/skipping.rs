@@ -434,6 +434,26 @@ async fn passing_excluded_messages_repeats_no_message_that_was_received_and_ackn
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn repeating_a_purged_offset_takes_no_lite_pull_consumer_back() {
+    let (_env, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut config = support::cluster(dir.path(), 1).remove(0);
+    config.retention.log_bytes_max = 192 << 10;
+    let brokers = start_small(&mut config).await;
+    create_copy(&config, "").await;
+    let client = &mut connect(&config).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    assert_eq!(commit_one_way(client, 0).await, 0);
+    for _ in 0..40 {
+        ok(client, send("t", 0, vec![7; 8 << 10], &[("TAGS", "b")])).await;
+    }
+    assert!(purge(&config, "").await > 0);
+    let min = offset(client, query("g")).await;
+    assert_eq!(outcome(client, lite_pull(min, 32).with("subscription", "a")).await.1, 40);
+    assert_eq!(commit_one_way(client, 0).await, 40);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lite_pull_consumer_can_seek_back_to_messages_that_its_filter_has_excluded() {
     let (_env, configs, brokers) = started(1).await;
     let client = &mut connect(&configs[0]).await;
