@@ -242,6 +242,8 @@ impl From<StoreError> for BrokerError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Damaged { .. } => Self::Damaged(error),
+            // The member is stopping or installing a snapshot, perhaps after the request has taken effect.
+            StoreError::Stopped => Self::Unknown { reason: "the node stopped" },
             error => Self::Storage(error),
         }
     }

@@ -219,6 +219,8 @@ mod tests {
     fn known_and_unknown_outcomes_have_different_codes() {
         let unknown = Error::from(BrokerError::Unknown { reason: "x" });
         assert_eq!((unknown.code as i32, unknown.outcome), (50_400, Outcome::Unknown));
+        let stopped = Error::from(BrokerError::from(mq_store::StoreError::Stopped));
+        assert_eq!(stopped.outcome, Outcome::Unknown, "the next leader can serve an idempotent request");
         let not_leader = Error::from(BrokerError::NotLeader { leader: None });
         assert_eq!((not_leader.code as i32, not_leader.outcome), (50_002, Outcome::NoLeader));
     }
