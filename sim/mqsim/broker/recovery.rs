@@ -16,9 +16,11 @@ use super::space::Rules;
 use super::{Outcome, PATIENCE, Patience, Run, note, servers};
 use crate::node::End;
 
+type BackupFile = (BackupGroup, Vec<u8>);
+
 #[derive(Default)]
 pub struct Recovery {
-    backup: Option<(Moment, Vec<(BackupGroup, Vec<u8>)>)>,
+    backup: Option<(Moment, Vec<BackupFile>)>,
     /// What the stopped member has.
     pub stopped_at: Option<Moment>,
     pub has_happened: bool,
@@ -71,7 +73,7 @@ impl Run {
         Ok(Some(String::new()))
     }
 
-    async fn copy_group(&mut self, group: &str) -> Checked<(BackupGroup, Vec<u8>)> {
+    async fn copy_group(&mut self, group: &str) -> Checked<BackupFile> {
         let address = self.dice.choose(&self.cluster.brokers).expect("a broker").address(10_911);
         let copy = async |admin: &Admin| {
             let (mut copy, mut bytes) = (admin.copy_group(&address, Some(group)).await?, Vec::new());
