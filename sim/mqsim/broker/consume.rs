@@ -25,7 +25,7 @@ const WAITS_MAX: u32 = 20;
 pub struct Consumer {
     pub plan: GroupPlan,
     restarts: u32,
-    /// An operator has ended a subscription, and it has not run since.
+    /// An operator has ended a subscription, so it stays stopped until it is restarted.
     pub is_retired: bool,
     pub held: Vec<Held>,
     pub positions: BTreeMap<QueueId, Position>,
@@ -85,6 +85,10 @@ impl Run {
         self.dice.below(self.consumers.len() as u64) as usize
     }
 
+    fn any_running_consumer(&self) -> Option<usize> {
+        self.dice.choose((0..self.consumers.len()).filter(|index| !self.consumers[*index].is_retired))
+    }
+
     /// Returns whether the application fails on a message.
     pub(super) fn fails(&mut self, consumer: usize, number: u64) -> bool {
         let Consumer { plan, failures_left, .. } = &mut self.consumers[consumer];
@@ -95,7 +99,7 @@ impl Run {
     }
 
     pub(super) async fn consume(&mut self) -> Outcome {
-        let consumer = self.any_consumer();
+        let Some(consumer) = self.any_running_consumer() else { return Ok(None) };
         note(&self.consumers[consumer].plan.name);
         Ok(Some(format!("{} messages", self.consume_once(consumer, false).await?)))
     }
@@ -158,7 +162,7 @@ impl Run {
     }
 
     pub(super) async fn catch_up(&mut self) -> Outcome {
-        let consumer = self.any_consumer();
+        let Some(consumer) = self.any_running_consumer() else { return Ok(None) };
         note(&self.consumers[consumer].plan.name);
         Ok(Some(format!("{} messages", self.consume_all(consumer).await?)))
     }
@@ -301,7 +305,7 @@ impl Run {
 
     /// Catches up, and then waits in a long poll for a message that is sent meanwhile.
     pub(super) async fn poll(&mut self) -> Outcome {
-        let consumer = self.any_consumer();
+        let Some(consumer) = self.any_running_consumer() else { return Ok(None) };
         let Some(topic) = self.plan.topics.iter().find(|topic| {
             topic.name == "plain" && self.consumers[consumer].plan.topics.contains(&topic.name.to_owned())
         }) else {

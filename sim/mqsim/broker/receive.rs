@@ -269,7 +269,8 @@ impl Run {
         }) {
             self.observe().await?;
         }
-        for (held, is_accepted) in all.iter().zip(accepted) {
+        // Once a retried batch has settled a message, its older handles succeed too.
+        for (held, is_accepted) in all.iter().zip(accepted).rev() {
             tracing::debug!(name, delivery = ?held.delivery, is_accepted, "ack");
             self.expect(|model| model.acknowledged(&name, &held.delivery, is_accepted)).await?;
         }
