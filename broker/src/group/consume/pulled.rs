@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::time::{Duration, Instant};
 
-use mq_protocol::cluster::pull_commit_command::Action;
 use mq_protocol::cluster::skipping_commit_command::Commit;
 use mq_protocol::cluster::{OffsetRange, SkippingCommitCommand};
 use mq_protocol::command;
@@ -207,7 +206,7 @@ impl ConsumeService {
             pulls.record(cursor.offset..end);
             pulls.wanted = is_wanted.then_some(end);
             drop(table);
-            self.collect(key, end, Action::Pass);
+            self.collect(key, end, true);
         }
         Ok(())
     }

@@ -76,23 +76,23 @@ impl Deliveries {
         let offset = command.offset.max(min);
         let lowers = progress.is_some_and(|progress| offset < progress.first_unsettled());
         match action {
-            Action::Pass if !self.passes_excluded => return Err(Code::Invalid),
             _ if command.reset_index != reset_index => return Err(Code::Rejected),
             Action::Unfence if fenced => self.update_cursor(key, batch, |progress| progress.fenced = false),
             Action::Unfence => {}
             _ if fenced => return Err(Code::Rejected),
             _ if offset > next => return Err(Code::OffsetAboveEnd),
             Action::Set if lowers => self.set_cursor(key, offset, batch),
-            Action::Raise | Action::Pass if lowers => {}
+            Action::Raise if lowers => {}
             // Deliveries above the offset stay, so that a return to POP repeats no acknowledged message.
-            Action::Set | Action::Raise | Action::Pass => {
+            Action::Set | Action::Raise => {
                 let committed =
                     progress.map(|progress| progress.pull_commit.unwrap_or(progress.first_unsettled()));
                 self.skip_unread(key, unread, (min, offset), batch);
                 self.settle_below(key, offset, batch);
-                let records_pops = self.records_pops;
+                let (records_pops, passes) =
+                    (self.records_pops, command.passes_excluded && self.passes_excluded);
                 self.update_cursor(key, batch, |progress| {
-                    if action == Action::Pass {
+                    if passes {
                         // The consumer keeps repeating its commit, which must not move the cursor back.
                         progress.cursor = offset.max(progress.cursor);
                         progress.pull_commit =

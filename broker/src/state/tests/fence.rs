@@ -34,7 +34,15 @@ fn set_cursor(kind: u8, offset: u64) -> EncodedItem {
 
 fn commit(action: Action, offset: u64, reset_index: u64) -> EncodedItem {
     let (queue, action) = (queue_ref(0), action as i32);
-    let command = PullCommitCommand { group_id: 1, group_incarnation: 1, queue, offset, reset_index, action };
+    let command = PullCommitCommand {
+        group_id: 1,
+        group_incarnation: 1,
+        queue,
+        offset,
+        reset_index,
+        action,
+        passes_excluded: false,
+    };
     item(command::PULL_COMMIT, &command)
 }
 
