@@ -322,7 +322,7 @@ pub(crate) fn moved_to(state: &dyn State, original: LogOffset) -> Result<Option<
 
 /// Returns whether a record in `bound..floor` has a pin that `is_held`, with a holder at or above `floor`. An undecodable row
 /// counts as one. Blocks on disk I/O.
-pub(crate) fn is_pinned_below(
+fn is_pinned_below(
     state: &dyn State,
     bound: LogOffset,
     floor: LogOffset,

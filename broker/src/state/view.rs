@@ -23,7 +23,7 @@ use super::keys::{GroupRef, ProgressKey, SubscriptionKey};
 use super::locks;
 use super::members::{Member, Members};
 use super::needs::{self, Needs};
-use super::pins::{RecordPin, is_pinned_below, pins_between};
+use super::pins::{RecordPin, pins_between};
 use super::records::RecordReader;
 use super::redrive::Redriven;
 use super::request_modes::RequestModes;
@@ -342,14 +342,6 @@ impl StateView {
     ) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, T)> {
         let resolved = |(key, value)| self.resolve(key).map(|(group, topic)| (group, topic, value));
         entries.into_iter().filter_map(resolved).collect()
-    }
-
-    /// Returns whether a pending message or a retained pointer pins a record below `floor`. Blocks on disk
-    /// I/O.
-    pub(crate) fn is_pinned_below(&self, floor: LogOffset) -> Result<bool, StoreError> {
-        let shared = self.shared();
-        let bound = shared.retained.read().floor().offset;
-        shared.timers.with_state(|state| is_pinned_below(state, bound, floor, |pin| shared.is_held(pin)))
     }
 
     /// Returns the pins of up to `max` records in `from..to` whose holders are at or above `to`, in order. Blocks on disk

@@ -1,6 +1,7 @@
 //! Log retention. The leader periodically decides which segments to purge and proposes a new retention floor.
 //! The floor is replicated, so all members retain the same messages; each then deletes its own files.
 
+mod crossing;
 mod holders;
 mod open_segment;
 pub mod policy;
@@ -270,19 +271,19 @@ impl Retention {
         let input = self.input(group, &used, view, view.sealed_segments());
         let selection = self.select(pass, &used, &input).await?;
         let is_under_pressure = policy::is_under_pressure(&self.disk, input.used_percent);
-        let count = match is_under_pressure && input.last_purge_done {
+        let crossing = match is_under_pressure && input.last_purge_done {
             true => self.unpin_under_pressure(pass, &used, &input, &selection).await?,
             false => {
                 let selected = &input.segments[..selection.count];
                 unpin::when_worthwhile(pass, selected, input.log_end, !is_under_pressure).await?
             }
         };
-        if count == 0 {
+        if crossing.is_empty() {
             let reason =
                 "the files of the previous purge are not deleted yet, and pinned records must be copied";
             return Err(self.waiting_for_deletion(group, reason));
         }
-        let (count, bound) = self.purge_in_steps(pass, &used, &input, count).await?;
+        let (count, bound) = self.purge_in_steps(pass, &used, &input, &crossing).await?;
         let last = input.segments[count - 1];
         let reason = if count > selection.count { PurgeReason::Disk } else { selection.reason };
         tracing::info!(group = group.name, segments = count, below = %last.end, reason = reason.description(), "purged log segments");
@@ -290,30 +291,34 @@ impl Retention {
         Ok((PurgeResult { segments: count, bound }, holder.filter(|_| used.when_full == WhenFull::Refuse)))
     }
 
-    /// Purges the first `count` segments, or as many as the steps before a failure cover. Returns their number and the floor.
+    /// Purges the segments with these crossing bytes, or as many as the steps before a failure cover. Returns their number and the floor.
     async fn purge_in_steps(
         &self,
         pass: Pass<'_>,
         used: &RetentionSection,
         input: &RetentionInput,
-        count: usize,
+        crossing: &[u64],
     ) -> Result<(usize, RetentionResult), PassError> {
         // The files of earlier steps outlast the copies of later ones.
         let may_copy = !policy::is_filling(&self.disk, input.used_percent);
         let (mut done, mut bound) = (0, RetentionResult::default());
-        for step in unpin::steps(pass, &input.segments[..count], may_copy).await? {
+        for step in unpin::steps(&input.segments, crossing, may_copy) {
             // The last step needs no such copies, so a record that cannot be copied only makes a step longer.
-            if step < count
+            if step < crossing.len()
                 && may_copy
-                && unpin::before_pause(pass, &input.segments[done..step]).await.is_err()
+                && let Err(error) = unpin::before_pause(pass, &input.segments[done..step]).await
             {
+                tracing::warn!(group = pass.group.name, %error, "failed to relocate pinned records; the purge takes a longer step");
                 continue;
             }
             match self.raise_floor(pass, used, input, done..step).await {
                 Ok(raised) => (done, bound) = (step, raised),
                 Err(error) if done == 0 => return Err(error),
-                // The next pass meets the cause again, and reports it.
-                Err(_) => break,
+                // If the cause lasts, the next pass reports it.
+                Err(error) => {
+                    tracing::info!(group = pass.group.name, %error, "stopped a purge early");
+                    break;
+                }
             }
         }
         Ok((done, bound))

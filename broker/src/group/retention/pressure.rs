@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::ops::Range;
 
 use mq_store::{LogOffset, QueueId, StoreError};
 
+use super::crossing::Sweep;
 use super::holders::settled_in;
-use super::relocate::{LIVE_PERCENT_MAX, RECORD_OVERHEAD, for_each_page};
+use super::relocate::{LIVE_PERCENT_MAX, RECORD_OVERHEAD, for_each_record};
 use crate::state::needs::Needs;
 use crate::state::{RecordPin, SealedSegment, Shared, StateView};
 
@@ -72,13 +72,13 @@ pub(super) fn plan(view: &StateView, scope: &Scope) -> Result<Outcome, StoreErro
         Err(outcome) => return Ok(outcome),
     };
     let mut trims = BTreeMap::<QueueId, LogOffset>::new();
-    planner.for_each_record(scope.segments[0].base..scope.segments[count - 1].end, |planner, pins| {
+    for_each_record(view, scope.segments[0].base..scope.segments[count - 1].end, |pins| {
         for pin in pins {
             if let Some((queue, below)) = planner.trim_for(pin)? {
                 trims.entry(queue).and_modify(|highest| *highest = below.max(*highest)).or_insert(below);
             }
         }
-        Ok(())
+        Ok(true)
     })?;
     Ok(Outcome::Purge(Plan { count, trims }))
 }
@@ -103,37 +103,21 @@ struct Planner<'a> {
 impl Planner<'_> {
     /// Measures ever longer prefixes, until the batch is covered and one is sparse enough, or none can be.
     fn prefixes(&mut self) -> Result<Vec<Prefix>, StoreError> {
-        let Scope { segments, batch, item_bytes_max, .. } = self.scope;
+        let Scope { segments, batch, .. } = self.scope;
         let size_of = |segment: &SealedSegment| {
             segment.end.0 - segment.base.0 - self.shared.log.unused_bytes(segment.base)
         };
         let sizes: Vec<u64> = segments.iter().map(size_of).collect();
         let all = sizes.iter().sum();
-        // The bytes whose last holder is in each segment, and then those held from beyond.
-        let mut ending = vec![0_u128; segments.len() + 1];
-        let (mut prefixes, mut size, mut live, mut found) = (Vec::new(), 0, 0_u128, false);
-        let narrow = |bytes: u128| u64::try_from(bytes).unwrap_or(u64::MAX);
-        for (index, segment) in segments.iter().enumerate() {
-            self.for_each_record(segment.base..segment.end, |planner, pins| {
-                // The pins of a record are in the order of their holders.
-                for pin in pins.iter().rev() {
-                    if planner.trim_for(pin)?.is_none() {
-                        let bytes = Some(u64::from(pin.size) + RECORD_OVERHEAD)
-                            .filter(|bytes| bytes <= item_bytes_max);
-                        let bytes = u128::from(bytes.unwrap_or(IMMOVABLE));
-                        ending[segments.partition_point(|segment| segment.end <= pin.holder())] += bytes;
-                        live += bytes;
-                        break;
-                    }
-                }
-                Ok(())
-            })?;
-            (size, live) = (size + sizes[index], live - ending[index]);
-            let prefix = Prefix { size, live: narrow(live) };
+        let (mut sweep, mut prefixes, mut size, mut found) =
+            (Sweep::new(self.view, segments), Vec::new(), 0, false);
+        for added in sizes {
+            size += added;
+            let prefix = Prefix { size, live: sweep.advance(|pins| self.copy_for(pins))? };
             prefixes.push(prefix);
             found |= prefix.margin().is_some();
             if found && prefixes.len() >= *batch
-                || (Prefix { size: all, live: narrow(ending[segments.len()]) }).margin().is_none()
+                || (Prefix { size: all, live: sweep.held_from_beyond() }).margin().is_none()
             {
                 break;
             }
@@ -141,17 +125,18 @@ impl Planner<'_> {
         Ok(prefixes)
     }
 
-    /// Visits the pins of each record in `range` whose holders are above it.
-    fn for_each_record(
-        &mut self,
-        range: Range<LogOffset>,
-        mut visit: impl FnMut(&mut Self, &[RecordPin]) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        for_each_page(self.view, range, |page| {
-            page.chunk_by(|one, other| one.offset == other.offset)
-                .try_for_each(|pins| visit(self, pins))
-                .map(|()| true)
-        })
+    /// Returns the last holder of a record that no trim removes, and the cost of the record's copy.
+    fn copy_for(&mut self, pins: &[RecordPin]) -> Result<Option<(LogOffset, u64)>, StoreError> {
+        for pin in pins.iter().rev() {
+            if self.trim_for(pin)?.is_none() {
+                let bytes = u64::from(pin.size) + RECORD_OVERHEAD;
+                return Ok(Some((
+                    pin.holder(),
+                    if bytes <= self.scope.item_bytes_max { bytes } else { IMMOVABLE },
+                )));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the trim that would end a pin, if the scope allows it.

@@ -54,51 +54,33 @@ pub(super) fn plan(
 /// Sums the sizes of the pinned records in `range`, stopping once the sum exceeds `limit`.
 pub(super) fn live_bytes(view: &StateView, range: Range<LogOffset>, limit: u64) -> Result<u64, StoreError> {
     let mut bytes = 0;
-    for_each_page(view, range, |pins| {
-        bytes += records(pins).map(|pin| u64::from(pin.size)).sum::<u64>();
+    for_each_record(view, range, |pins| {
+        bytes += u64::from(pins[0].size);
         Ok(bytes <= limit)
     })?;
     Ok(bytes)
 }
 
-/// Returns, for each of the oldest segments, the bytes that pin it or an earlier one from beyond its end. Reads each pin once.
-pub(super) fn crossing_bytes(view: &StateView, segments: &[SealedSegment]) -> Result<Vec<u64>, StoreError> {
-    // The bytes whose last holder is in each segment, and then those held from beyond.
-    let (mut ending, mut live) = (vec![0; segments.len() + 1], 0);
-    let crossing = |(index, segment): (usize, &SealedSegment)| {
-        for_each_page(view, segment.base..segment.end, |pins| {
-            // The pins of a record are in the order of their holders.
-            for pin in pins.chunk_by(|one, other| one.offset == other.offset).filter_map(<[_]>::last) {
-                ending[segments.partition_point(|segment| segment.end <= pin.holder())] +=
-                    u64::from(pin.size);
-                live += u64::from(pin.size);
-            }
-            Ok(true)
-        })?;
-        live -= ending[index];
-        Ok(live)
-    };
-    segments.iter().enumerate().map(crossing).collect()
-}
-
-/// Visits the pins in `range` whose holders are above it, until `visit` returns false. A record's pins share a page.
-pub(super) fn for_each_page(
+/// Visits the pins of each record in `range` whose holders are above it, until `visit` returns false.
+pub(super) fn for_each_record(
     view: &StateView,
     Range { mut start, end }: Range<LogOffset>,
     mut visit: impl FnMut(&[RecordPin]) -> Result<bool, StoreError>,
 ) -> Result<(), StoreError> {
     loop {
-        let pins = view.pins_between((start, end), SCAN_BATCH)?;
-        match pins.last() {
-            Some(last) if visit(&pins)? => start = LogOffset(last.offset.0 + 1),
-            _ => return Ok(()),
+        let page = view.pins_between((start, end), SCAN_BATCH)?;
+        let Some(last) = page.last() else { return Ok(()) };
+        for pins in by_record(&page) {
+            if !visit(pins)? {
+                return Ok(());
+            }
         }
+        start = LogOffset(last.offset.0 + 1);
     }
 }
 
-/// Returns one pin of each record.
-fn records(pins: &[RecordPin]) -> impl Iterator<Item = &RecordPin> {
-    pins.chunk_by(|one, other| one.offset == other.offset).map(|pins| &pins[0])
+fn by_record(pins: &[RecordPin]) -> impl Iterator<Item = &[RecordPin]> {
+    pins.chunk_by(|one, other| one.offset == other.offset)
 }
 
 /// Relocates the records in `range` that are pinned from above it. Returns false if it had to stop at `until`; the next pass
@@ -133,7 +115,7 @@ fn read(
     range: Range<LogOffset>,
 ) -> Result<Option<(Vec<EncodedItem>, LogOffset)>, BrokerError> {
     let (mut items, mut bytes, mut next) = (Vec::new(), 0, range.start);
-    for pin in records(&view.pins_between((range.start, range.end), SCAN_BATCH)?) {
+    for pin in by_record(&view.pins_between((range.start, range.end), SCAN_BATCH)?).map(|pins| &pins[0]) {
         if bytes >= IN_FLIGHT_BYTES_MAX {
             break;
         }

@@ -8,11 +8,11 @@ use mq_store::{LogOffset, QueueId};
 
 use super::policy::{self, RetentionInput};
 use super::pressure::{self, Outcome, Plan, Scope};
-use super::{Pass, PassError, Retention, Selection, open_segment, pinned, relocate};
+use super::{Pass, PassError, Retention, Selection, crossing, open_segment, pinned, relocate};
 use crate::config::{RetentionSection, WhenFull};
 use crate::group::{blocking, encode_command};
 use crate::model::BrokerError;
-use crate::state::SealedSegment;
+use crate::state::{SealedSegment, StateView};
 
 /// How long a pass relocates before it plans again, unless planning took longer.
 const RELOCATION_TIME: Duration = Duration::from_millis(2_500);
@@ -28,59 +28,53 @@ fn relocation_end(pass: Pass<'_>, started: Instant) -> Instant {
     now + pass.deadline.map_or(time, |deadline| time.min(deadline.saturating_duration_since(now) / 2))
 }
 
-/// Relocates pinned records only if they hold back a large part of the log. Returns how many of `segments` can be purged, which is
-/// 0 only without `may_copy`. Copies have no budget, so a nearly full disk allows none.
+/// Relocates pinned records only if they hold back a large part of the log. Returns the [crossing bytes](crossing::bytes) of the
+/// `segments` that can be purged, which are none only without `may_copy`. Copies have no budget, so a nearly full disk allows none.
 pub(super) async fn when_worthwhile(
     pass: Pass<'_>,
     segments: &[SealedSegment],
     log_end: LogOffset,
     may_copy: bool,
-) -> Result<usize, PassError> {
+) -> Result<Vec<u64>, PassError> {
     let (view, started) = (&pass.group.open()?.view, Instant::now());
-    let scan = || {
-        let (view, segments) = (view.clone(), segments.to_vec());
-        blocking(move || {
-            let crossing = relocate::crossing_bytes(&view, &segments)?;
-            let count = crossing.iter().rposition(|bytes| *bytes == 0).map_or(0, |index| index + 1);
-            Ok((count, relocate::plan(&view, &segments[count..], log_end)?))
-        })
-    };
-    let (mut count, range) = scan().await?;
+    let mut free = unpinned(view, segments).await?;
+    if !may_copy {
+        return Ok(free);
+    }
+    let (state, rest) = (view.clone(), segments[free.len()..].to_vec());
     let mut relocated = Ok(true);
-    if count == 0 && !may_copy {
-        return Ok(0);
-    }
-    if let Some(range) = range.filter(|_| may_copy) {
+    if let Some(range) = blocking(move || relocate::plan(&state, &rest, log_end)).await? {
         relocated = relocate::run(pass, range, relocation_end(pass, started)).await;
-        count = scan().await?.0;
+        free = unpinned(view, segments).await?;
     }
-    match (count, relocated) {
-        (1.., _) => Ok(count),
-        (0, Ok(true)) => Err(pinned(pass.group, segments[0]).await),
-        (0, Ok(false)) => Err(PassError::Relocating),
-        (0, Err(error)) => Err(error.into()),
+    match relocated {
+        _ if !free.is_empty() => Ok(free),
+        Ok(true) => Err(pinned(pass.group, segments[0]).await),
+        Ok(false) => Err(PassError::Relocating),
+        Err(error) => Err(error.into()),
     }
 }
 
-/// Divides the purge of `segments`, which no later holder pins. Returns the number of purged segments after each step.
-pub(super) async fn steps(
-    pass: Pass<'_>,
-    segments: &[SealedSegment],
-    may_copy: bool,
-) -> Result<Vec<usize>, BrokerError> {
-    let (view, all, mut steps) = (pass.group.open()?.view.clone(), segments.to_vec(), Vec::new());
-    if segments.len() > STEP_SEGMENTS {
-        let crossing = blocking(move || relocate::crossing_bytes(&view, &all)).await?;
-        for (count, bytes) in (1..segments.len()).zip(crossing) {
-            let step = &segments[steps.last().copied().unwrap_or(0)..count];
-            let size: u64 = step.iter().map(|segment| segment.end.0 - segment.base.0).sum();
-            if step.len() >= STEP_SEGMENTS && bytes <= u64::from(may_copy) * size * STEP_COPY_PERCENT / 100 {
-                steps.push(count);
-            }
+/// Returns the crossing bytes of the longest prefix of `segments` that no later holder pins.
+async fn unpinned(view: &StateView, segments: &[SealedSegment]) -> Result<Vec<u64>, BrokerError> {
+    let (view, segments) = (view.clone(), segments.to_vec());
+    let mut bytes = blocking(move || crossing::bytes(&view, &segments)).await?;
+    bytes.truncate(bytes.iter().rposition(|bytes| *bytes == 0).map_or(0, |index| index + 1));
+    Ok(bytes)
+}
+
+/// Divides the purge of the segments with these crossing bytes. Returns the number of purged segments after each step.
+pub(super) fn steps(segments: &[SealedSegment], crossing: &[u64], may_copy: bool) -> Vec<usize> {
+    let mut steps = Vec::new();
+    for (count, bytes) in (1..crossing.len()).zip(crossing) {
+        let step = &segments[steps.last().copied().unwrap_or(0)..count];
+        let size = step[step.len() - 1].end.0 - step[0].base.0;
+        if step.len() >= STEP_SEGMENTS && *bytes <= u64::from(may_copy) * size * STEP_COPY_PERCENT / 100 {
+            steps.push(count);
         }
     }
-    steps.push(segments.len());
-    Ok(steps)
+    steps.push(crossing.len());
+    steps
 }
 
 /// Relocates the records that keep a purge from pausing after a step.
@@ -91,14 +85,15 @@ pub(super) async fn before_pause(pass: Pass<'_>, step: &[SealedSegment]) -> Resu
 }
 
 impl Retention {
-    /// Looks beyond the selection as far as nobody needs the segments. Returns how many can be purged, at least one.
+    /// Looks beyond the selection as far as nobody needs the segments. Returns the crossing bytes of those that can be purged,
+    /// at least one.
     pub(super) async fn unpin_under_pressure(
         &self,
         pass: Pass<'_>,
         used: &RetentionSection,
         input: &RetentionInput,
         selection: &Selection,
-    ) -> Result<usize, PassError> {
+    ) -> Result<Vec<u64>, PassError> {
         let (view, started) = (&pass.group.open()?.view, Instant::now());
         let mut lacking = None;
         for scope in self.scopes(pass, used, input, selection)? {
@@ -125,11 +120,11 @@ impl Retention {
             if !relocate::run(pass, start..end, relocation_end(pass, started)).await? {
                 return Err(PassError::Relocating);
             }
-            let state = view.clone();
-            if blocking(move || state.is_pinned_below(end)).await? {
+            let free = unpinned(view, &input.segments[..count]).await?;
+            if free.len() < count {
                 return Err(pinned(pass.group, input.segments[0]).await);
             }
-            return Ok(count);
+            return Ok(free);
         }
         Err(match lacking {
             Some((bytes, budget)) => PassError::Blocked(format!(

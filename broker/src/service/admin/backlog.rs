@@ -1,5 +1,6 @@
 //! Counts the messages that a broker group has yet to deliver.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -83,7 +84,7 @@ async fn backlog(group: &BrokerGroup, deadline: Instant) -> Result<Vec<TopicBack
     // A message that has left a schedule, or has become a dead letter, is in its queue after this barrier.
     group.read_barrier(deadline).await?;
     let (topics, shared) = (view.topics(), view.shared());
-    let needs = shared.needs();
+    let needs = LazyCell::new(|| shared.needs());
     let delayed = delayed.by_topic(&topics, MessageType::Delay);
     let pending = delayed.into_iter().zip(open.by_topic(&topics, MessageType::Transaction));
     let topics = topics.into_iter().zip(pending).map(|(topic, (delayed, open_transactions))| {
