@@ -65,7 +65,8 @@ pub(crate) struct Kernel {
     pub processes: Vec<ProcessState>,
     /// The id of the latest thread with each handle.
     pub handles: BTreeMap<libc::pthread_t, u64>,
-    threads: BTreeMap<u64, Scheduled>,
+    /// In the order of their ids. Each step scans them several times.
+    threads: Vec<Scheduled>,
     last_thread: u64,
     steps: u64,
     digest: DefaultHasher,
@@ -80,7 +81,7 @@ pub(crate) fn boot(seed: u64) -> Arc<Thread> {
         random,
         processes: Vec::new(),
         handles: BTreeMap::new(),
-        threads: BTreeMap::new(),
+        threads: Vec::new(),
         last_thread: 0,
         steps: 0,
         digest: DefaultHasher::new(),
@@ -129,32 +130,39 @@ impl Kernel {
     }
 
     pub(crate) fn remove_thread(&mut self, id: u64) {
-        self.threads.remove(&id);
+        self.threads.retain(|scheduled| scheduled.thread.id != id);
         self.wake(usize::MAX, |wait| matches!(wait, Wait::Exit(awaited) if awaited == id));
     }
 
     pub(crate) fn remove_threads(&mut self, process: Process) {
-        self.threads.retain(|_, scheduled| scheduled.thread.process != process);
+        self.threads.retain(|scheduled| scheduled.thread.process != process);
+    }
+
+    fn find(&self, id: u64) -> Result<usize, usize> {
+        self.threads.binary_search_by_key(&id, |scheduled| scheduled.thread.id)
     }
 
     pub(crate) fn is_alive(&self, id: u64) -> bool {
-        self.threads.contains_key(&id)
+        self.find(id).is_ok()
     }
 
     pub(crate) fn was_woken(&self, id: u64) -> bool {
-        self.threads[&id].woken
+        self.threads[self.find(id).expect("a living thread")].woken
     }
 
     pub(crate) fn suspend(&mut self, thread: &Arc<Thread>, wait: Wait, timeout: Option<Duration>) {
         let latency = self.processes[thread.process.id].latency(&mut self.random);
         let due = timeout.and_then(|timeout| (self.now + latency).checked_add(timeout));
-        self.threads.insert(thread.id, Scheduled { thread: thread.clone(), wait, due, woken: false });
+        let scheduled = Scheduled { thread: thread.clone(), wait, due, woken: false };
+        match self.find(thread.id) {
+            Ok(index) => self.threads[index] = scheduled,
+            Err(index) => self.threads.insert(index, scheduled),
+        }
     }
 
     /// Wakes up to `limit` threads and returns their number.
     pub(crate) fn wake(&mut self, limit: usize, matches: impl Fn(Wait) -> bool) -> usize {
-        let mut waiting =
-            Vec::from_iter(self.threads.values_mut().filter(|scheduled| matches(scheduled.wait)));
+        let mut waiting = Vec::from_iter(self.threads.iter_mut().filter(|scheduled| matches(scheduled.wait)));
         waiting.shuffle(&mut self.random);
         waiting.truncate(limit);
         for scheduled in &mut waiting {
@@ -168,13 +176,14 @@ impl Kernel {
     /// Ends the step of `last`, advances the clock and returns the thread that runs next.
     pub(crate) fn schedule(&mut self, last: &Thread) -> Arc<Thread> {
         let id = self.observer_of(last).unwrap_or_else(|| self.advance());
-        let next = self.threads.get_mut(&id).expect("the thread was just selected");
+        let index = self.find(id).expect("the thread was just selected");
+        let next = &mut self.threads[index];
         next.wait = Wait::Timeout;
         next.thread.clone()
     }
 
     fn observer_of(&self, last: &Thread) -> Option<u64> {
-        let mut observers = self.threads.values().filter(|scheduled| matches!(scheduled.wait, Wait::Step));
+        let mut observers = self.threads.iter().filter(|scheduled| matches!(scheduled.wait, Wait::Step));
         let observer = observers.find(|scheduled| scheduled.thread.process == last.process)?;
         Some(observer.thread.id).filter(|id| *id != last.id)
     }
@@ -184,7 +193,7 @@ impl Kernel {
         loop {
             self.poll();
             let running =
-                self.threads.values().filter(|scheduled| !self.processes[scheduled.thread.process.id].paused);
+                self.threads.iter().filter(|scheduled| !self.processes[scheduled.thread.process.id].paused);
             let thread = running.filter_map(|scheduled| Some((scheduled.due?, scheduled.thread.id))).min();
             let packet = self.network.next().filter(|(at, _)| thread.is_none_or(|(due, _)| *at < due));
             let (due, id) =
@@ -201,7 +210,7 @@ impl Kernel {
 
     /// Collects the data that the sockets have sent, and wakes the threads whose descriptor is readable.
     fn poll(&mut self) {
-        let waiting = Vec::from_iter(self.threads.values().filter_map(|scheduled| match scheduled.wait {
+        let waiting = Vec::from_iter(self.threads.iter().filter_map(|scheduled| match scheduled.wait {
             Wait::Readable(fd) => Some(fd),
             _ => None,
         }));
