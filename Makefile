@@ -92,7 +92,7 @@ simulate: setup-build
 
 simulate-broker: setup-build
 	@$(WITH_ENV) cargo build --profile simulation --package mq-sim --example mqsim --locked
-	@$(WITH_ENV) exec "$$CARGO_TARGET_DIR/simulation/examples/mqsim" $(or $(ARGS),search --time-limit 1m) --broker
+	@$(WITH_ENV) exec "$$CARGO_TARGET_DIR/simulation/examples/mqsim" $(or $(ARGS),search --time-limit 1m) $(if $(filter operations,$(ARGS)),,--broker)
 
 long:
 	@bash .ci/stages long$(if $(PART),-$(PART))

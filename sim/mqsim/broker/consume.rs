@@ -6,16 +6,18 @@ use std::time::Duration;
 use mq_model::java::Position;
 use mq_model::{Checked, Millis, QueueId, retry_topic};
 use mq_remoting::request;
-use serde_json::json;
 
 use super::groups::delete_group;
 use super::plan::{GroupPlan, Style};
 use super::produce::TAG;
 use super::receive::Held;
-use super::wire::frame;
+use super::wire::{self, frame};
 use super::{Outcome, Patience, Run, note, servers};
 
 const BROADCASTER: &str = "broadcaster";
+const PULLS: (&str, &str) = ("consumeType", "CONSUME_ACTIVELY");
+const BROADCASTS: (&str, &str) = ("messageModel", "BROADCASTING");
+const FROM_FIRST: (&str, &str) = ("consumeFromWhere", "CONSUME_FROM_FIRST_OFFSET");
 const HEARTBEAT_INTERVAL: Millis = 30_000;
 /// Each failure costs requests, and each wait for a retry an audit. An application recovers after that many.
 const FAILURES_MAX: u32 = 1_500;
@@ -29,6 +31,8 @@ pub struct Consumer {
     pub is_retired: bool,
     pub held: Vec<Held>,
     pub positions: BTreeMap<QueueId, Position>,
+    /// The offset of the last message that a lite pull consumer has fetched, if the application has yet to poll it.
+    pub buffered: BTreeMap<QueueId, usize>,
     /// Its offsets in queues that were then restored or recreated.
     pub stale_offsets: BTreeSet<(QueueId, usize)>,
     pub heartbeat_due: Millis,
@@ -39,13 +43,14 @@ pub struct Consumer {
 
 impl Consumer {
     pub fn new(plan: &GroupPlan) -> Self {
-        let (held, positions, stale_offsets) = Default::default();
+        let (held, positions, buffered, stale_offsets) = Default::default();
         Self {
             plan: plan.clone(),
             restarts: 0,
             is_retired: false,
             held,
             positions,
+            buffered,
             stale_offsets,
             heartbeat_due: 0,
             locked_until: 0,
@@ -70,7 +75,8 @@ impl Consumer {
     /// Records that the queues of some topics now reuse their offsets.
     pub fn outdate(&mut self, is_replaced: impl Fn(&str) -> bool) {
         for (id, position) in self.positions.iter().filter(|(id, _)| is_replaced(&id.topic)) {
-            let offsets = position.consumed.into_iter().chain([position.next]);
+            let buffered = self.buffered.get(id).map(|last| last + 1);
+            let offsets = position.consumed.into_iter().chain(buffered).chain([position.next]);
             self.stale_offsets.extend(offsets.map(|offset| (id.clone(), offset)));
         }
     }
@@ -140,16 +146,11 @@ impl Run {
         let consumer = &self.consumers[index];
         let (GroupPlan { name, style, from_first, .. }, topics, client) =
             (consumer.plan.clone(), consumer.topics(), consumer.client_id());
-        let subscription = |topic: &String| json!({ "topic": topic, "subString": consumer.expression(topic), "expressionType": "TAG", "subVersion": 1 });
-        let data = json!({
-            "groupName": name,
-            "consumeType": if style == Style::LitePull { "CONSUME_ACTIVELY" } else { "CONSUME_PASSIVELY" },
-            "messageModel": "CLUSTERING",
-            "consumeFromWhere": if from_first { "CONSUME_FROM_FIRST_OFFSET" } else { "CONSUME_FROM_LAST_OFFSET" },
-            "subscriptionDataSet": Vec::from_iter(topics.iter().map(subscription)),
-        });
-        let heartbeat = frame(request::HEART_BEAT)
-            .with_json(&json!({ "clientID": client, "producerDataSet": [], "consumerDataSet": [data] }));
+        let subscriptions =
+            Vec::from_iter(topics.iter().map(|topic| (topic.as_str(), consumer.expression(topic))));
+        let settings = [(style == Style::LitePull).then_some(PULLS), from_first.then_some(FROM_FIRST)];
+        let settings = Vec::from_iter(settings.into_iter().flatten());
+        let heartbeat = wire::heartbeat(&client, std::slice::from_ref(&name), &subscriptions, &settings);
         for broker_group in self.broker_groups.clone() {
             if topics.iter().any(|topic| self.copies.contains_key(&(topic.clone(), broker_group))) {
                 self.call((&client, broker_group), heartbeat.clone()).await?;
@@ -170,12 +171,14 @@ impl Run {
     /// Consumes until the group is owed nothing, and skips the waits for retries.
     pub(super) async fn consume_all(&mut self, index: usize) -> Checked<usize> {
         let (name, mut patience) = (self.consumers[index].plan.name.clone(), Patience::new());
-        let (mut total, mut waits, is_lite) = (0, 0, self.consumers[index].plan.style == Style::LitePull);
+        let (mut total, mut waits) = (0, 0);
         loop {
             let count = self.consume_once(index, true).await?;
             self.audit(true).await?;
-            let Err(violation) =
-                self.model.check_caught_up(&name).and_then(|()| self.model.check_no_lag(&name, is_lite))
+            let Err(violation) = self
+                .model
+                .check_caught_up(&name)
+                .and_then(|()| self.model.check_no_lag(&name, |id| self.has_stale_commit(index, id)))
             else {
                 return Ok(total + count);
             };
@@ -264,14 +267,8 @@ impl Run {
         let [pulls_first, is_reset, is_deleted] = [(); 3].map(|()| self.dice.coin());
         note(&format!("{topic}, pulls first: {pulls_first}, reset: {is_reset}, deleted: {is_deleted}"));
         self.faults.cancel();
-        let subscription =
-            json!({ "topic": topic, "subString": "*", "expressionType": "TAG", "subVersion": 1 });
-        let data = json!({
-            "groupName": BROADCASTER, "consumeType": "CONSUME_ACTIVELY", "messageModel": "BROADCASTING",
-            "subscriptionDataSet": [subscription],
-        });
-        let heartbeat = frame(request::HEART_BEAT)
-            .with_json(&json!({ "clientID": BROADCASTER, "consumerDataSet": [data] }));
+        let heartbeat =
+            wire::heartbeat(BROADCASTER, &[BROADCASTER.to_owned()], &[(topic, "*")], &[PULLS, BROADCASTS]);
         let pull = super::work::pull(BROADCASTER, topic, 0, 0);
         let reset =
             frame(request::INVOKE_BROKER_TO_RESET_OFFSET).with("topic", topic).with("group", BROADCASTER);

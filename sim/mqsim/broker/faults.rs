@@ -56,7 +56,8 @@ impl Faults {
 impl Run {
     pub(super) fn schedule_fault(&mut self) {
         let fault = self.dice.choose(self.plan.faults.iter().filter(|fault| !fault.is_of_client()));
-        let (is_due, requests) = (self.dice.percent(self.plan.fault_percent / 2), self.dice.scale(1, 30) - 1);
+        let (is_due, requests) =
+            (self.dice.percent(self.plan.server_fault_percent), self.dice.scale(1, 30) - 1);
         self.faults.scheduled = fault.filter(|_| is_due).map(|fault| (*fault, requests));
     }
 
@@ -79,7 +80,7 @@ impl Run {
         self.server_fault().await;
         let is_due = self.faults.client_faults < CLIENT_FAULTS_MAX
             && !self.faults.is_suspended
-            && self.dice.percent(self.plan.fault_percent);
+            && self.dice.percent(self.plan.client_fault_percent);
         let fault =
             *self.dice.choose(self.plan.faults.iter().filter(|fault| is_due && fault.is_of_client()))?;
         tracing::info!(?fault);

@@ -53,7 +53,7 @@ pub const RANDOM: &[Operation] = operations! {
     reload: 30 % x 1,
     back_up: 30 % x 1,
     restore: 100 % x 1,
-    force_recover: 40 % x 2,
+    force_recover: 40 % x 1,
     replace_member: 30 % x 1,
 };
 

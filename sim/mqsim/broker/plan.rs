@@ -8,6 +8,7 @@ use super::dice::Dice;
 use super::faults::Fault;
 use super::operations::{self, Operation};
 
+pub const DEFAULT_ATTEMPTS: u32 = 17;
 const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 
 /// Settings with their minimum and maximum, or the nearest values that leave the applications able to work.
@@ -42,6 +43,8 @@ pub enum Layout {
 /// The one size that is large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Large {
+    /// Such seeds are several times quicker, so a search tries more combinations of features.
+    Nothing,
     Segments(u64),
     /// Small messages that are sent, and so are due, together.
     Burst(u64),
@@ -98,7 +101,8 @@ pub struct Plan {
     pub groups: Vec<GroupPlan>,
     pub faults: Vec<Fault>,
     /// The share of steps with a server's fault, and of requests with a client's.
-    pub fault_percent: u64,
+    pub server_fault_percent: u64,
+    pub client_fault_percent: u64,
     pub steps: Vec<Step>,
 }
 
@@ -107,12 +111,13 @@ impl Plan {
         let dice = Dice::new(seed);
         let layout =
             dice.pick([Layout::One, Layout::One, Layout::One, Layout::One, Layout::Three, Layout::Pair]);
-        let large = match dice.below(8) {
+        let large = match dice.below(16) {
             0..3 => Large::Segments(dice.scale(3, 1_000)),
             3..5 => Large::Burst(dice.scale(10, 30_000)),
             5 => Large::Topics(dice.scale(100, 10_000)),
             6 => Large::Groups(dice.scale(100, 10_000)),
-            _ => Large::Polls(dice.scale(1_000, 100_000)),
+            7 => Large::Polls(dice.scale(1_000, 100_000)),
+            _ => Large::Nothing,
         };
         let segment_size = if matches!(large, Large::Segments(_)) {
             64 << 10
@@ -145,7 +150,8 @@ impl Plan {
             groups: draw_groups(&dice, &topics),
             topics,
             faults: Fault::ALL.into_iter().filter(|_| dice.percent(60)).collect(),
-            fault_percent: dice.pick([0, 3, 10, 30]),
+            server_fault_percent: dice.pick([0, 2, 5, 15]),
+            client_fault_percent: dice.pick([0, 5, 25, 75]),
             steps: draw_steps(&dice),
         }
     }
@@ -185,7 +191,7 @@ fn draw_groups(dice: &Dice, topics: &[TopicPlan]) -> Vec<GroupPlan> {
             filters: dice.percent(30),
             is_ordered: style == Style::Orderly || (style == Style::Simple && has_fifo && dice.percent(80)),
             from_first: dice.percent(30),
-            max_attempts: dice.pick([1, 2, 3, 17]),
+            max_attempts: if dice.coin() { DEFAULT_ATTEMPTS } else { dice.pick([1, 2, 3]) },
             poison_percent: dice.pick([0, 0, 10, 100]),
             failure_percent: dice.pick([0, 0, 10, 40]),
         });

@@ -192,6 +192,7 @@ impl Run {
             _ if self.producer.floods == 2 => return Ok(None),
             Large::Segments(count) => (count * self.plan.segment_size / body_max, body_max),
             Large::Burst(count) => (count, 16),
+            Large::Nothing => (self.dice.scale(10, 100), body_max),
             _ => (self.dice.scale(10, 800), body_max),
         };
         self.producer.floods += 1;

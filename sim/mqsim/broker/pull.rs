@@ -55,6 +55,9 @@ impl Run {
             if !self.lock(consumer, &id).await? {
                 continue;
             }
+            if is_eager || self.dice.percent(80) {
+                self.poll_buffer(consumer, &id);
+            }
             // The commit timer can fire on either side of a pull.
             if self.dice.percent(30) {
                 self.commit(consumer, &id, false).await;
@@ -71,6 +74,14 @@ impl Run {
             }
         }
         Ok(count)
+    }
+
+    /// Gives the application the messages that a lite pull consumer has fetched.
+    fn poll_buffer(&mut self, consumer: usize, id: &QueueId) {
+        let Consumer { positions, buffered, .. } = &mut self.consumers[consumer];
+        if let Some((last, position)) = buffered.remove(id).zip(positions.get_mut(id)) {
+            position.consumed = Some(last + 1);
+        }
     }
 
     /// Returns whether the consumer may read a queue.
@@ -108,6 +119,7 @@ impl Run {
                 .number("offset")
                 .unwrap_or(0),
         };
+        self.consumers[consumer].buffered.remove(id);
         self.consumers[consumer].positions.insert(id.clone(), Position { next, consumed });
         Ok(Position { next, consumed })
     }
@@ -211,8 +223,13 @@ impl Run {
                 self.send_back(consumer, id, &record, *number).await?;
             }
         }
-        let last = messages.last().filter(|_| is_polled).map(|message| message.0);
-        self.consumers[consumer].positions.insert(id.clone(), position.after_pull(is_push, next, last));
+        let (last, Consumer { positions, buffered, .. }) =
+            (messages.last().map(|message| message.0), &mut self.consumers[consumer]);
+        positions.insert(id.clone(), position.after_pull(is_push, next, last.filter(|_| is_push)));
+        buffered.extend(last.filter(|_| !is_push).map(|last| (id.clone(), last)));
+        if is_polled {
+            self.poll_buffer(consumer, id);
+        }
         Ok(messages.len())
     }
 
@@ -240,6 +257,12 @@ impl Run {
             && !self.faults.is_disturbed;
         tracing::debug!(name, ?id, offset, is_certain, "commit");
         self.model().committed(&name, id, offset, is_certain);
+    }
+
+    /// Returns whether the broker may ignore the offset that a consumer keeps committing.
+    pub(super) fn has_stale_commit(&self, consumer: usize, id: &QueueId) -> bool {
+        let consumed = self.consumers[consumer].positions.get(id).and_then(|position| position.consumed);
+        consumed.is_some_and(|offset| self.may_look_stale(consumer, id, offset))
     }
 
     /// Returns whether a lite pull consumer's commit could date from before a restore or the topic's recreation.
@@ -339,7 +362,8 @@ impl Run {
         let next =
             self.dice.choose(position.next.max(queue.min)..queue.entries.len()).unwrap_or(position.next);
         self.model.sought(&name, &id, next);
-        self.consumers[consumer].positions.insert(id.clone(), Position { next, ..position });
+        self.consumers[consumer].buffered.remove(&id);
+        self.consumers[consumer].positions.insert(id.clone(), Position { next, consumed: Some(next) });
         self.pull(consumer, &id, true).await?;
         self.commit(consumer, &id, true).await;
         Ok(Some(format!("{name} in {id:?} from {} to {next}", position.next)))

@@ -125,14 +125,21 @@ impl Run {
         self.return_to(&moment, &broker).await
     }
 
-    /// Loses the disks of two brokers, and recovers from the one that was stopped earlier. Without one, only stops it.
+    /// Loses the disks of two brokers, and recovers from the one that was stopped earlier. Without one, stops one and runs some traffic first.
     pub(super) async fn force_recover(&mut self) -> Outcome {
-        let is_possible = self.plan.layout == Layout::Three && self.has_all_broker_groups();
-        if is_possible && self.cluster.stopped.is_none() {
-            return self.stop_or_start_member().await;
+        if self.plan.layout != Layout::Three || !self.has_all_broker_groups() {
+            return Ok(None);
         }
-        let Some((moment, survivor)) =
-            self.recovery.stopped_at.take().zip(self.cluster.stopped.clone()).filter(|_| is_possible)
+        if self.cluster.stopped.is_none() && self.wrong_clock().is_none() {
+            while self.recovery.stopped_at.is_none() || self.cluster.stopped.is_none() {
+                self.start_member().await?;
+                self.stop_or_start_member().await?;
+            }
+            self.send().await?;
+            self.consume().await?;
+            self.audit(true).await?;
+        }
+        let Some((moment, survivor)) = self.recovery.stopped_at.take().zip(self.cluster.stopped.clone())
         else {
             return Ok(None);
         };

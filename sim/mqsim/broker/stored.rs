@@ -14,7 +14,7 @@ use mq_store::fs::CrashingFs;
 
 use super::consume::Consumer;
 use super::faults::DAY;
-use super::plan::{GroupPlan, Large, Style, TopicPlan};
+use super::plan::{DEFAULT_ATTEMPTS, GroupPlan, Large, Style, TopicPlan};
 use super::pull::records;
 use super::servers::DATA;
 use super::space::Rules;
@@ -132,7 +132,7 @@ impl Run {
         // An ordered group gets other messages one batch at a time.
         for (is_ordered, topics) in [(is_ordered, vec!["fifo".to_owned()]), (false, topics)] {
             let name = format!("newcomer{}", self.consumers.len());
-            let (style, filters, from_first, max_attempts) = (Style::Simple, false, true, 17);
+            let (style, filters, from_first, max_attempts) = (Style::Simple, false, true, DEFAULT_ATTEMPTS);
             let plan = GroupPlan {
                 name,
                 style,

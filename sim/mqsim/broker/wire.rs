@@ -7,7 +7,8 @@ use mq_client::admin::{Admin, AdminError};
 use mq_model::{Checked, require, violation};
 use mq_protocol::v2::messaging_service_client::MessagingServiceClient;
 use mq_protocol::v2::{self, Code};
-use mq_remoting::{Client, Frame, response};
+use mq_remoting::{Client, Frame, request, response};
+use serde_json::json;
 use tonic::transport::{Channel, Endpoint};
 
 use super::faults::Fault;
@@ -53,6 +54,30 @@ impl Wire {
 
 pub fn frame(code: i32) -> Frame {
     Frame { language: "JAVA", ..Frame::request(code) }
+}
+
+/// Returns a heartbeat for consumer groups with the same subscriptions, which are topics with their tag expressions. `settings` replaces
+/// the defaults of Java's push consumer.
+pub fn heartbeat(
+    client: &str,
+    groups: &[String],
+    subscriptions: &[(&str, &str)],
+    settings: &[(&str, &str)],
+) -> Frame {
+    let subscriptions = Vec::from_iter(subscriptions.iter().map(
+        |(topic, tags)| json!({ "topic": topic, "subString": tags, "expressionType": "TAG", "subVersion": 1 }),
+    ));
+    let data = |name| {
+        let mut data = json!({
+            "groupName": name, "consumeType": "CONSUME_PASSIVELY", "messageModel": "CLUSTERING",
+            "consumeFromWhere": "CONSUME_FROM_LAST_OFFSET", "subscriptionDataSet": subscriptions,
+        });
+        settings.iter().for_each(|(key, value)| data[key] = json!(value));
+        data
+    };
+    let consumers = Vec::from_iter(groups.iter().map(data));
+    frame(request::HEART_BEAT)
+        .with_json(&json!({ "clientID": client, "producerDataSet": [], "consumerDataSet": consumers }))
 }
 
 pub fn resource(name: &str) -> Option<v2::Resource> {

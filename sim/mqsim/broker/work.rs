@@ -12,13 +12,12 @@ use mq_protocol::cluster::{
     EndSubscriptionRequest, GetConsumerProgressRequest, PutTopicRequest, ResetOffsetRequest,
 };
 use mq_remoting::{Client, Frame, request, response};
-use serde_json::json;
 
 use super::groups::delete_group;
 use super::plan::Large;
 use super::pull::{FLAG_SUBSCRIPTION, FLAG_SUSPEND};
 use super::topics::delete_topic;
-use super::wire::frame;
+use super::wire::{frame, heartbeat};
 use super::{Outcome, Run, note, usage};
 use crate::random::up_to;
 
@@ -32,17 +31,6 @@ const NOISE: [u64; 2] = [64 << 10, 8];
 
 /// The least cost of each request.
 type Costs = BTreeMap<&'static str, [u64; 2]>;
-
-fn heartbeat(client: &str, groups: impl Iterator<Item = String>, topic: &str) -> Frame {
-    let data = |name| {
-        json!({
-            "groupName": name, "consumeType": "CONSUME_PASSIVELY", "messageModel": "CLUSTERING",
-            "subscriptionDataSet": [{ "topic": topic, "subString": "*", "expressionType": "TAG", "subVersion": 1 }],
-        })
-    };
-    frame(request::HEART_BEAT)
-        .with_json(&json!({ "clientID": client, "consumerDataSet": Vec::from_iter(groups.map(data)) }))
-}
 
 fn queue_request(code: i32, group: &str, topic: &str, queue: u64) -> Frame {
     frame(code).with("consumerGroup", group).with("topic", topic).with("queueId", queue)
@@ -143,9 +131,12 @@ impl Run {
             }
             Large::Groups(_) => {
                 for first in members.clone().step_by(20) {
-                    let groups = (first..members.end.min(first + 20)).map(name);
-                    self.call((CROWD, group), heartbeat(&name(first), groups, &format!("{CROWD}-read")))
-                        .await?;
+                    let groups = Vec::from_iter((first..members.end.min(first + 20)).map(name));
+                    self.call(
+                        (CROWD, group),
+                        heartbeat(&name(first), &groups, &[(&format!("{CROWD}-read"), "*")], &[]),
+                    )
+                    .await?;
                 }
             }
             _ => return self.start_polls(group, members.end).await,
@@ -196,9 +187,10 @@ impl Run {
         let pop = queue_request(request::POP_MESSAGE, &format!("{name}-pop"), &name, 0)
             .with("maxMsgNums", 1)
             .with("invisibleTime", 60_000);
+        let heartbeat = heartbeat(&name, std::slice::from_ref(&name), &[(&name, "*")], &[]);
         let requests = [
-            ("first heartbeat", heartbeat(&name, [name.clone()].into_iter(), &name)),
-            ("heartbeat", heartbeat(&name, [name.clone()].into_iter(), &name)),
+            ("first heartbeat", heartbeat.clone()),
+            ("heartbeat", heartbeat),
             ("list members", frame(request::GET_CONSUMER_LIST_BY_GROUP).with("consumerGroup", &name)),
             ("send", send),
             ("query an offset", queue_request(request::QUERY_CONSUMER_OFFSET, &name, &name, 0)),

@@ -136,15 +136,15 @@ impl Model {
         }
     }
 
-    /// Fails while a group that has processed all its messages is reported to have any left. A lite pull consumer commits only what
-    /// the application has polled.
-    pub fn check_no_lag(&self, name: &str, is_lite: bool) -> Checked {
+    /// Fails while a group that has processed all its messages is reported to have any left, except in the queues where its commit is
+    /// [stale](crate::Exception::StaleCommit).
+    pub fn check_no_lag(&self, name: &str, is_stale: impl Fn(&QueueId) -> bool) -> Checked {
         for topic in self.topics.values().filter(|topic| topic.is_subscribed(name)) {
             for (id, queue) in &topic.queues {
                 let Some((at, entry, slot)) = queue.open(name).next() else { continue };
                 require!(
                     Progress,
-                    is_lite && entry.is_for(&id.topic, (name, &self.groups[name])),
+                    is_stale(id),
                     "{name} has finished, but lags from {entry:?} at {at} in {id:?}: {slot:?}"
                 );
             }
