@@ -337,6 +337,7 @@ impl BrokerService {
             poll_until: pull.poll_until.min(Instant::now() + Duration::from_millis(limits.poll_ms_max)),
             deadline: attempt.cx.respond_by(),
         };
+        attempt.pass_excluded(read).await;
         let stopping = self.tasks.token();
         let mut response = tokio::select! {
             biased;
@@ -351,7 +352,7 @@ impl BrokerService {
             let next_offset = Box::pin(attempt.correct_offset(response.next_offset, range.0)).await?;
             return Ok(Pulled { next_offset, ..unmoved(PullStatus::Moved) });
         }
-        attempt.reconcile_cursor(read, &mut response).await;
+        attempt.reconcile_cursor(&mut response, read.deadline).await?;
         let (GroupQueue { group, topic, .. }, is_tool) = (&pull.source, pull.source.is_system_group());
         let has_messages = !is_tool && !response.messages.is_empty();
         if let Some(topic) = has_messages.then(|| view.topic(&topic.namespace, &topic.name)).flatten() {
@@ -416,16 +417,29 @@ impl<'a> Attempt<'a> {
         self.open.consumer.record_pull(key, self.pull.offset..end, independent.as_deref());
     }
 
-    /// Omits the messages that the group has settled by pops, and passes those that a lite pull consumer never gets.
-    async fn reconcile_cursor(&self, read: QueueRead<'_>, response: &mut PullResponse) {
-        let Some(key) = self.key.filter(|key| self.is_clustering(*key)) else { return };
-        let consumer = &self.open.consumer;
-        consumer.omit_popped(key, self.pull.offset, self.is_push, response);
-        if self.pull.lite
-            && response.messages.is_empty()
-            && let Err(error) = consumer.pass_excluded(key, read, response.next_offset).await
+    /// Passes the messages before a lite pull that its consumer never gets.
+    async fn pass_excluded(&self, read: QueueRead<'_>) {
+        let is_new =
+            self.pull.lite && !self.pull.is_late && !matches!(self.pull.phase, Phase::AfterWait { .. });
+        if let Some(key) = self.key.filter(|key| is_new && self.is_clustering(*key))
+            && let Err(error) = Box::pin(self.open.consumer.pass_excluded(key, read)).await
         {
             tracing::debug!(%error, "failed to pass excluded messages; the next pull retries");
+        }
+    }
+
+    /// Omits the messages that the group has settled by pops, and reopens those that were passed as excluded.
+    async fn reconcile_cursor(
+        &self,
+        response: &mut PullResponse,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        let Some(key) = self.key.filter(|key| self.is_clustering(*key)) else { return Ok(()) };
+        self.open.consumer.omit_popped(key, self.pull.offset, self.is_push, response);
+        if self.is_push {
+            Ok(())
+        } else {
+            Box::pin(self.open.consumer.reopen_excluded(key, response, deadline)).await
         }
     }
 

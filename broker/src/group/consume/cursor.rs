@@ -58,7 +58,7 @@ impl Cursor {
 struct Commit {
     reset_index: u64,
     offset: u64,
-    passes_excluded: bool,
+    excluded_from: Option<u64>,
 }
 
 /// Leader state, with at most one entry per group and queue.
@@ -109,18 +109,18 @@ impl ConsumeService {
 
     /// Collects a commit for the next flush. It can only raise the offset. Returns false if it would have no effect.
     pub(crate) fn collect_commit(&self, key: ProgressKey, offset: u64) -> bool {
-        self.collect(key, offset, false)
+        self.collect(key, offset, None)
     }
 
     /// Like [`Self::collect_commit`], also for the leader's own move past excluded messages.
-    pub(super) fn collect(&self, key: ProgressKey, offset: u64, passes_excluded: bool) -> bool {
+    pub(super) fn collect(&self, key: ProgressKey, offset: u64, excluded_from: Option<u64>) -> bool {
         let cursor = self.cursor(key);
         if cursor.is_some_and(|cursor| cursor.fenced || offset <= cursor.offset)
             || offset > self.view.queue_range(key.queue).1
         {
             return false;
         }
-        let commit = Commit { reset_index: cursor.unwrap_or_default().reset_index, offset, passes_excluded };
+        let commit = Commit { reset_index: cursor.unwrap_or_default().reset_index, offset, excluded_from };
         let mut pending = self.pulls.pending.lock();
         let entry = pending.entry(key).or_insert(commit);
         *entry = commit.max(*entry);
@@ -198,9 +198,9 @@ impl ConsumeService {
             let pending = self.pulls.pending.lock();
             Vec::from_iter(keys.iter().filter_map(|key| Some((*key, *pending.get(key)?))))
         };
-        let items = commits.iter().map(|&(key, Commit { reset_index, offset, passes_excluded })| {
+        let items = commits.iter().map(|&(key, Commit { reset_index, offset, excluded_from })| {
             let command =
-                PullCommitCommand { passes_excluded, ..command(key, (reset_index, offset), Action::Raise) };
+                PullCommitCommand { excluded_from, ..command(key, (reset_index, offset), Action::Raise) };
             self.encode_commit(key, skipping_commit_command::Commit::Pulled(command))
         });
         // A rejected commit is obsolete: its cursor was reset, or its topic or group deleted.
@@ -332,7 +332,7 @@ fn command(key: ProgressKey, (reset_index, offset): (u64, u64), action: Action) 
         offset,
         reset_index,
         action: action as i32,
-        passes_excluded: false,
+        excluded_from: None,
     }
 }
 

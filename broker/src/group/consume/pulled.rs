@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 use std::time::{Duration, Instant};
 
+use mq_protocol::cluster::pull_commit_command::Action;
 use mq_protocol::cluster::skipping_commit_command::Commit;
 use mq_protocol::cluster::{OffsetRange, SkippingCommitCommand};
 use mq_protocol::command;
@@ -19,7 +20,7 @@ use super::ConsumeService;
 use super::ack::encode_item;
 use super::cursor::Cursor;
 use super::pull::QueueRead;
-use crate::model::BrokerError;
+use crate::model::{BrokerError, PullResponse};
 use crate::state::delivery::Moved;
 use crate::state::keys::{ProgressKey, SubscriptionKey};
 
@@ -65,6 +66,8 @@ impl Pulls {
     }
 
     fn record(&mut self, pulled: Range<u64>) {
+        // The consumer has gone back, and may have another filter.
+        self.wanted = self.wanted.filter(|wanted| *wanted < pulled.start);
         self.span = pulled.start.min(*self.span.start())..=pulled.end.max(*self.span.end());
         if pulled.is_empty() {
             return;
@@ -175,28 +178,27 @@ impl ConsumeService {
         is_pulled && pulls.stale_position != Some(offset)
     }
 
-    /// Moves the cursor towards the `end` of a lite pull consumer's empty pull, up to the first message that it gets.
+    /// Moves the cursor towards the offset of a lite pull consumer's request, up to the first message that it gets.
     ///
     /// The client commits only what the application has polled. Messages that its filter excludes, or that were redriven for another
-    /// group, would otherwise stay its lag, and keep a disk full.
+    /// group, would otherwise stay its lag, and keep a disk full. The messages that a request scans itself are left to the next one,
+    /// because the client may have changed its filter during a long poll.
     pub(crate) async fn pass_excluded(
         &self,
         key: ProgressKey,
         read: QueueRead<'_>,
-        end: u64,
     ) -> Result<(), BrokerError> {
-        let Some(cursor) = self.cursor(key).filter(|cursor| cursor.offset < end && !cursor.fenced) else {
+        let Some(cursor) = self.cursor(key).filter(|cursor| cursor.offset < read.offset && !cursor.fenced)
+        else {
             return Ok(());
         };
         if self.raft.status().feature_level < PASS_EXCLUDED
+            || read.offset > self.view.queue_range(key.queue).1
             || self.pulled().entry(key, cursor).wanted == Some(cursor.offset)
         {
             return Ok(());
         }
-        let (next, is_wanted) =
-            Box::pin(self.skip_to_match(read, key.queue, cursor.offset..read.offset)).await?;
-        // The pull itself has scanned the rest.
-        let end = if next >= read.offset { end } else { next };
+        let (end, is_wanted) = self.skip_to_match(read, key.queue, cursor.offset..read.offset).await?;
         let is_unchanged = self
             .cursor(key)
             .is_some_and(|now| (now.reset_index, now.offset) == (cursor.reset_index, cursor.offset));
@@ -206,7 +208,34 @@ impl ConsumeService {
             pulls.record(cursor.offset..end);
             pulls.wanted = is_wanted.then_some(end);
             drop(table);
-            self.collect(key, end, true);
+            self.collect(key, end, Some(cursor.offset));
+        }
+        Ok(())
+    }
+
+    /// Moves the cursor back to a message that [`Self::pass_excluded`] has passed, but that a pull with another filter returns.
+    /// The consumer's commit could not, if it equals the last one.
+    pub(crate) async fn reopen_excluded(
+        &self,
+        key: ProgressKey,
+        response: &PullResponse,
+        deadline: Instant,
+    ) -> Result<(), BrokerError> {
+        let passed = |end: Option<u64>| {
+            let cursor = self.cursor(key).filter(|cursor| !cursor.popped && !cursor.fenced)?;
+            let mut offsets = response.messages.iter().map(|message| message.queue_offset);
+            let first =
+                offsets.find(|offset| (cursor.position()..end.unwrap_or(cursor.offset)).contains(offset))?;
+            Some((cursor.reset_index, first))
+        };
+        if passed(self.latest_commit(key)).is_none() {
+            return Ok(());
+        }
+        let term = self.leader_term()?;
+        self.flush_commit(key, term, deadline).await?;
+        if let Some(position) = passed(None) {
+            let item = self.pull_commit_item(key, position, Action::Set);
+            Box::pin(self.propose(term, vec![item], deadline)).await?;
         }
         Ok(())
     }

@@ -75,11 +75,14 @@ impl Deliveries {
             progress.map_or((0, false), |progress| (progress.reset_index, progress.fenced));
         let offset = command.offset.max(min);
         let lowers = progress.is_some_and(|progress| offset < progress.first_unsettled());
+        let excluded_from = command.excluded_from.filter(|_| self.passes_excluded);
+        let is_behind =
+            progress.zip(excluded_from).is_some_and(|(progress, from)| progress.first_unsettled() < from);
         match action {
             _ if command.reset_index != reset_index => return Err(Code::Rejected),
             Action::Unfence if fenced => self.update_cursor(key, batch, |progress| progress.fenced = false),
             Action::Unfence => {}
-            _ if fenced => return Err(Code::Rejected),
+            _ if fenced || is_behind => return Err(Code::Rejected),
             _ if offset > next => return Err(Code::OffsetAboveEnd),
             Action::Set if lowers => self.set_cursor(key, offset, batch),
             Action::Raise if lowers => {}
@@ -89,10 +92,9 @@ impl Deliveries {
                     progress.map(|progress| progress.pull_commit.unwrap_or(progress.first_unsettled()));
                 self.skip_unread(key, unread, (min, offset), batch);
                 self.settle_below(key, offset, batch);
-                let (records_pops, passes) =
-                    (self.records_pops, command.passes_excluded && self.passes_excluded);
+                let records_pops = self.records_pops;
                 self.update_cursor(key, batch, |progress| {
-                    if passes {
+                    if excluded_from.is_some() {
                         // The consumer keeps repeating its commit, which must not move the cursor back.
                         progress.cursor = offset.max(progress.cursor);
                         progress.pull_commit =

@@ -33,6 +33,10 @@ fn set_cursor(kind: u8, offset: u64) -> EncodedItem {
 }
 
 fn commit(action: Action, offset: u64, reset_index: u64) -> EncodedItem {
+    pull_commit(action, offset, reset_index, None)
+}
+
+fn pull_commit(action: Action, offset: u64, reset_index: u64, excluded_from: Option<u64>) -> EncodedItem {
     let (queue, action) = (queue_ref(0), action as i32);
     let command = PullCommitCommand {
         group_id: 1,
@@ -41,7 +45,7 @@ fn commit(action: Action, offset: u64, reset_index: u64) -> EncodedItem {
         offset,
         reset_index,
         action,
-        passes_excluded: false,
+        excluded_from,
     };
     item(command::PULL_COMMIT, &command)
 }
@@ -63,6 +67,17 @@ fn only_set_lowers_the_offset() {
     assert_eq!(step(fixture, commit(Raise, 2, 0)), (Code::Ok, 4, false));
     assert_eq!(step(fixture, commit(Set, 2, 0)), (Code::Ok, 2, false));
     assert_eq!(step(fixture, commit(Raise, 7, 0)), (Code::OffsetAboveEnd, 2, false));
+}
+
+#[test]
+fn move_past_excluded_messages_does_not_undo_a_seek_back() {
+    let fixture = &mut fixture();
+    fixture.feature_level = feature_level::PASS_EXCLUDED;
+    assert_eq!(step(fixture, commit(Raise, 4, 0)), (Code::Ok, 4, false));
+    assert_eq!(step(fixture, commit(Set, 2, 0)), (Code::Ok, 2, false));
+    assert_eq!(step(fixture, pull_commit(Raise, 6, 0, Some(4))), (Code::Rejected, 2, false));
+    assert_eq!(step(fixture, commit(Set, 5, 0)), (Code::Ok, 5, false));
+    assert_eq!(step(fixture, pull_commit(Raise, 6, 0, Some(4))), (Code::Ok, 6, false));
 }
 
 #[test]

@@ -392,12 +392,14 @@ async fn a_lite_pull_consumer_passes_excluded_messages_without_a_commit_and_keep
     ok(client, lite_heartbeat("CLUSTERING")).await;
     produce(client, &["b", "b"]).await;
     assert_eq!(outcome(client, only_a(0)).await.1, 2);
+    assert_eq!(outcome(client, only_a(2)).await.1, 2);
     assert_eq!(offset(client, query("g")).await, 2);
 
     produce(client, &["a"]).await;
     ok(client, reset(i64::MAX, true)).await;
     produce(client, &["b"]).await;
     assert_eq!(outcome(client, only_a(3)).await.1, 4);
+    assert_eq!(outcome(client, only_a(4)).await.1, 4);
     assert_eq!(commit_one_way(client, 2).await, 4);
     stop(brokers).await;
     brokers = support::start(&configs).await;
@@ -429,6 +431,7 @@ async fn passing_excluded_messages_repeats_no_message_that_was_received_and_ackn
     assert_eq!(commit_one_way(client, 1).await, 3);
     produce(client, &["b"]).await;
     assert_eq!(outcome(client, only_a(3)).await.1, 4);
+    assert_eq!(outcome(client, only_a(4)).await.1, 4);
     assert_eq!(commit_one_way(client, 1).await, 4);
     stop(brokers).await;
 }
@@ -448,7 +451,9 @@ async fn repeating_a_purged_offset_takes_no_lite_pull_consumer_back() {
     }
     assert!(purge(&config, "").await > 0);
     let min = offset(client, query("g")).await;
-    assert_eq!(outcome(client, lite_pull(min, 32).with("subscription", "a")).await.1, 40);
+    for offset in [min, 40] {
+        assert_eq!(outcome(client, lite_pull(offset, 32).with("subscription", "a")).await.1, 40);
+    }
     assert_eq!(commit_one_way(client, 0).await, 40);
     stop(brokers).await;
 }
@@ -460,10 +465,46 @@ async fn a_lite_pull_consumer_can_seek_back_to_messages_that_its_filter_has_excl
     produce(client, &["b", "b"]).await;
     ok(client, lite_heartbeat("CLUSTERING")).await;
     assert_eq!(commit_one_way(client, 0).await, 0);
-    assert_eq!(outcome(client, lite_pull(0, 32).with("subscription", "a")).await.1, 2);
+    for offset in [0, 2] {
+        assert_eq!(outcome(client, lite_pull(offset, 32).with("subscription", "a")).await.1, 2);
+    }
     assert_eq!(commit_one_way(client, 0).await, 2);
     assert_eq!(bodies(&ok(client, lite_pull(0, 32)).await), ["b", "b"]);
+    assert_eq!(commit_one_way(client, 0).await, 0, "a successor would get them too");
     assert_eq!(commit_one_way(client, 1).await, 1);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_abandoned_long_poll_passes_no_message_that_the_new_filter_selects() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    produce(client, &["a"]).await;
+    assert_eq!(bodies(&ok(client, lite_pull(0, 32)).await), ["a"]);
+    assert_eq!(commit_one_way(client, 1).await, 1);
+    let poll = lite_pull(1, 32).with("subscription", "a").with("sysFlag", 2 | 4 | 16);
+    let abandoned = client.send(poll.with("suspendTimeoutMillis", 1_000)).await.expect("sends");
+    assert_eq!(outcome(client, lite_pull(1, 32)).await, (response::PULL_NOT_FOUND, 1));
+    produce(client, &["b"]).await;
+    assert_eq!(bodies(&ok(client, lite_pull(1, 32)).await), ["b"]);
+    client.response(abandoned).await.expect("a response");
+    assert_eq!(commit_one_way(client, 1).await, 1);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lite_pull_consumer_has_no_lag_of_messages_that_only_its_former_filter_selects() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    produce(client, &["a", "b"]).await;
+    for (tag, stored) in [("a", 0), ("c", 2)] {
+        for offset in [0, 2] {
+            assert_eq!(outcome(client, lite_pull(offset, 32).with("subscription", tag)).await.1, 2);
+        }
+        assert_eq!(commit_one_way(client, 0).await, stored);
+    }
     stop(brokers).await;
 }
 
