@@ -82,7 +82,7 @@ pub async fn search(options: &Options) -> ExitCode {
         print_line(report);
     }
     if options.broker && options.time_limit.is_some() {
-        let names = BTreeSet::from_iter(broker::operation_names());
+        let names = broker::operation_names();
         let all = names.iter().flat_map(|one| names.range(*one..).map(move |other| [*one, *other]));
         let apart = Vec::from_iter(
             all.filter(|pair| !pairs.contains(&pair.map(str::to_owned))).map(|pair| pair.join("+")),

@@ -85,7 +85,7 @@ fn main() -> ExitCode {
     match command {
         Command::Search(options) => campaign::search(&options),
         Command::Operations => {
-            broker::operation_names().for_each(print_line);
+            broker::operation_names().into_iter().for_each(print_line);
             ExitCode::SUCCESS
         }
         Command::Run { seed, broker, steps, trace } => {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mq_model::{Checked, Millis, violation};
+use mq_model::{Checked, Exception, Millis, violation};
 
 use super::plan::Layout;
 use super::servers::Server;
@@ -13,6 +13,8 @@ use super::{Outcome, Patience, Run, note, servers};
 use crate::node::End;
 
 pub const DAY: Millis = 86_400_000;
+/// The voters compare their clocks in heartbeats within this time.
+const CLOCK_EXCHANGE: Duration = Duration::from_secs(2);
 /// The faults of clients in one round.
 const CLIENT_FAULTS_MAX: u32 = 8;
 
@@ -125,6 +127,11 @@ impl Run {
         }
         if self.faults.is_disturbed {
             self.await_health().await?;
+            // A restarted leader may have heard from only one other voter so far.
+            if self.wrong_clock().is_some_and(|server| server.clock_error.load(Ordering::Relaxed) < 0) {
+                self.model.exceptions.insert(Exception::SlowClockInTie);
+                tokio::time::sleep(CLOCK_EXCHANGE).await;
+            }
             self.wire.disconnect_all();
             self.model().disturbed();
             self.faults.is_disturbed = false;
@@ -215,8 +222,7 @@ impl Run {
     pub(super) async fn set_clock(&mut self) -> Outcome {
         if let Some(wrong) = self.wrong_clock() {
             wrong.clock_error.store(0, Ordering::Relaxed);
-            // The voters compare their clocks in heartbeats.
-            tokio::time::sleep(Duration::from_secs(2)).await;
+            tokio::time::sleep(CLOCK_EXCHANGE).await;
             return Ok(Some(format!("{wrong:?} is right again")));
         }
         let Some(server) = self

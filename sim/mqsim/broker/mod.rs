@@ -146,6 +146,7 @@ impl Run {
         self.dice = Dice::new(step.seed);
         self.schedule_fault();
         let Some(description) = (step.operation.run)(self).await? else {
+            tracing::info!("skipped, because the state does not allow it");
             JOURNAL.lock().pop();
             return self.recovered().await.map(|()| false);
         };

@@ -1,5 +1,7 @@
 //! The operations that a seed draws from. A new feature adds its own here.
 
+use std::collections::BTreeSet;
+
 use futures::future::LocalBoxFuture;
 
 use super::{Outcome, Run};
@@ -69,6 +71,6 @@ pub const LAST: &[Operation] = operations! {
     delete_all: 40 % x 1,
 };
 
-pub fn names() -> impl Iterator<Item = &'static str> {
-    RANDOM.iter().chain(LAST).map(|operation| operation.name)
+pub fn names() -> BTreeSet<&'static str> {
+    RANDOM.iter().chain(LAST).map(|operation| operation.name).collect()
 }

@@ -296,7 +296,10 @@ impl Run {
         }
         self.wire.disconnect_all();
         self.set_rules(Rules::default()).await?;
-        self.expire_after(40 * DAY).await?;
+        // The first purge can still relocate the pending messages of a deleted topic.
+        for _ in 0..2 {
+            self.expire_after(40 * DAY).await?;
+        }
         self.model.exceptions.insert(Exception::LeftAfterDeletion);
         let patience = Patience::new();
         loop {

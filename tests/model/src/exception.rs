@@ -23,6 +23,7 @@ exceptions! {
     RepeatedSend = "is not recognized on another connection";
     Reordered = "The [changes that break order]";
     ExpiredTransaction = "The message of an expired transaction is never delivered";
+    SlowClockInTie = "If a leader restarts while the third voter is down, a clock that is behind";
     LeftAfterDeletion = "A deleted name keeps a few rows";
     SpaceBehindUnread = "is freed up to the oldest message that is still needed";
 }
