@@ -8,8 +8,8 @@ use crate::support::{
     Client, OK, code, digests, join, leader, message, put_group, put_topic, receive_and_hold,
     wait_for_leader, wait_until,
 };
-use mq_protocol::cluster::UpdateMemberAddressRequest;
 use mq_protocol::cluster::member_admin_client::MemberAdminClient;
+use mq_protocol::cluster::{TransferLeadershipRequest, UpdateMemberAddressRequest};
 use mq_protocol::v2;
 use mq_timing::speed_bound;
 
@@ -125,5 +125,23 @@ async fn a_member_that_publishes_its_addresses_late_does_not_undo_a_rename() {
         let raft = &brokers[index].groups().only().expect("one group").raft;
         wait_until("the member has the new name", async || raft.members()[2].raft_address == new).await;
     }
+    crate::support::stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_to_a_stopped_member_is_rejected_before_the_deadline() {
+    let (_env, configs, mut brokers) = crate::support::started(3).await;
+    let leader = wait_for_leader(&brokers).await;
+    let stopped = (leader + 1) % 3;
+    brokers.remove(stopped).stop().await;
+    wait_until("the leader names the cause", async || {
+        let transfer = TransferLeadershipRequest { group: String::new(), target: stopped as u64 + 1 };
+        let mut request = tonic::Request::new(transfer);
+        // As long as one attempt of `mqadmin`.
+        request.set_timeout(Duration::from_secs(3));
+        let response = crate::support::admin(&configs[leader]).transfer_leadership(request).await;
+        response.is_ok_and(|response| response.get_ref().message.contains("is unresponsive"))
+    })
+    .await;
     crate::support::stop(brokers).await;
 }

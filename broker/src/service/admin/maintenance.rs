@@ -202,7 +202,11 @@ impl AdminService {
                 group.read_barrier(deadline).await?;
                 return Ok(ok(false));
             }
-            match group.raft.transfer_leadership(target, Instant::now() + TRANSFER_TIMEOUT).await {
+            match group
+                .raft
+                .transfer_leadership(target, deadline.min(Instant::now() + TRANSFER_TIMEOUT))
+                .await
+            {
                 Ok(()) => Ok(ok(true)),
                 Err(TransferError::NotLeader { leader }) => Err(BrokerError::NotLeader { leader }.into()),
                 Err(TransferError::NoTarget(text)) => Err(InvalidRequest::BadRequest(text).into()),
