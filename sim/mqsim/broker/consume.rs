@@ -75,8 +75,9 @@ impl Consumer {
     /// Records that the queues of some topics now reuse their offsets.
     pub fn outdate(&mut self, is_replaced: impl Fn(&str) -> bool) {
         for (id, position) in self.positions.iter().filter(|(id, _)| is_replaced(&id.topic)) {
-            let buffered = self.buffered.get(id).map(|last| last + 1);
-            let offsets = position.consumed.into_iter().chain(buffered).chain([position.next]);
+            // The manual tells the operator to restart a consumer that has unpolled messages.
+            self.buffered.remove(id);
+            let offsets = position.consumed.into_iter().chain([position.next]);
             self.stale_offsets.extend(offsets.map(|offset| (id.clone(), offset)));
         }
     }

@@ -53,6 +53,16 @@ impl Model {
         Ok(())
     }
 
+    /// Returns the reported skips. After a restore or a recreation, the broker cannot tell a seek from a stale offset.
+    fn skips(&self, report: &TopicReport) -> impl Iterator<Item = (Reason, u64)> + use<> {
+        let [retention, reset, restore] = report.skipped;
+        REASONS.into_iter().zip(if self.reuses_offsets {
+            [retention, reset + restore, 0]
+        } else {
+            report.skipped
+        })
+    }
+
     fn check_report(&self, report: &TopicReport) -> Checked {
         let TopicReport { group: name, topic, broker_group, .. } = report;
         let balance = self
@@ -61,7 +71,7 @@ impl Model {
             .filter(|topic| topic.is_subscribed(name))
             .map(|topic| &topic.balances[name]);
         let balance = balance.ok_or_else(|| violation!(Balance, "{report:?} has no subscription"))?;
-        for (reason, count) in REASONS.into_iter().zip(report.skipped) {
+        for (reason, count) in self.skips(report) {
             let expected = balance.skipped.get(&(broker_group, reason)).copied().unwrap_or_default();
             require!(
                 Balance,
@@ -109,7 +119,7 @@ impl Model {
     }
 
     fn adopt(&mut self, report: &TopicReport) {
-        for (reason, count) in REASONS.into_iter().zip(report.skipped) {
+        for (reason, count) in self.skips(report) {
             let bounds = self.skipped(&report.group, &report.id(0), reason);
             // A commit that is still on its way can add more.
             *bounds = Bounds(count, if reason == Reason::Reset { bounds.1 } else { count });
