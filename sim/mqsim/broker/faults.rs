@@ -215,6 +215,8 @@ impl Run {
         self.recovered().await?;
         tracing::info!(ms = time.saturating_sub(servers::now()), "skipping");
         servers::skip(time.saturating_sub(servers::now()));
+        // A name server's last contact with its leader has aged too. A linearizable read renews it.
+        self.admin.list_kv("").await.ok();
         Ok(())
     }
 

@@ -131,9 +131,10 @@ impl Run {
             return Ok(None);
         }
         if self.cluster.stopped.is_none() && self.wrong_clock().is_none() {
-            while self.recovery.stopped_at.is_none() || self.cluster.stopped.is_none() {
+            let patience = Patience::new();
+            while self.stop_or_start_member().await.map(|_| self.recovery.stopped_at.is_none())? {
                 self.start_member().await?;
-                self.stop_or_start_member().await?;
+                patience.wait(violation!(Progress, "the queues keep changing without requests")).await?;
             }
             self.send().await?;
             self.consume().await?;
