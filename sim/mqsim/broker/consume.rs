@@ -31,8 +31,6 @@ pub struct Consumer {
     pub is_retired: bool,
     pub held: Vec<Held>,
     pub positions: BTreeMap<QueueId, Position>,
-    /// The offset of the last message that a lite pull consumer has fetched, if the application has yet to poll it.
-    pub buffered: BTreeMap<QueueId, usize>,
     /// Its offsets in queues that were then restored or recreated.
     pub stale_offsets: BTreeSet<(QueueId, usize)>,
     pub heartbeat_due: Millis,
@@ -43,14 +41,13 @@ pub struct Consumer {
 
 impl Consumer {
     pub fn new(plan: &GroupPlan) -> Self {
-        let (held, positions, buffered, stale_offsets) = Default::default();
+        let (held, positions, stale_offsets) = Default::default();
         Self {
             plan: plan.clone(),
             restarts: 0,
             is_retired: false,
             held,
             positions,
-            buffered,
             stale_offsets,
             heartbeat_due: 0,
             locked_until: 0,
@@ -74,9 +71,9 @@ impl Consumer {
 
     /// Records that the queues of some topics now reuse their offsets.
     pub fn outdate(&mut self, is_replaced: impl Fn(&str) -> bool) {
-        for (id, position) in self.positions.iter().filter(|(id, _)| is_replaced(&id.topic)) {
+        for (id, position) in self.positions.iter_mut().filter(|(id, _)| is_replaced(&id.topic)) {
             // The manual tells the operator to restart a consumer that has unpolled messages.
-            self.buffered.remove(id);
+            position.buffered = None;
             let offsets = position.consumed.into_iter().chain([position.next]);
             self.stale_offsets.extend(offsets.map(|offset| (id.clone(), offset)));
         }

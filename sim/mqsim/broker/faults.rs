@@ -44,6 +44,8 @@ pub struct Faults {
     crash: Option<JoinHandle<()>>,
     /// The cluster may not have recovered from a server's fault.
     pub is_disturbed: bool,
+    /// That fault was only a leadership transfer.
+    is_transfer: bool,
     pub client_faults: u32,
     pub is_suspended: bool,
 }
@@ -92,6 +94,7 @@ impl Run {
     }
 
     async fn inject(&mut self, fault: Fault) {
+        self.faults.is_transfer = fault == Fault::LeaderChange && !self.faults.is_disturbed;
         self.faults.is_disturbed = true;
         self.model().disturbed();
         if fault == Fault::LeaderChange {
@@ -128,7 +131,10 @@ impl Run {
         if self.faults.is_disturbed {
             self.await_health().await?;
             // A restarted leader may have heard from only one other voter so far.
-            if self.wrong_clock().is_some_and(|server| server.clock_error.load(Ordering::Relaxed) < 0) {
+            let has_restarted = !std::mem::take(&mut self.faults.is_transfer);
+            let clock_error =
+                self.wrong_clock().map_or(0, |server| server.clock_error.load(Ordering::Relaxed));
+            if has_restarted && clock_error < 0 {
                 self.model.exceptions.insert(Exception::SlowClockInTie);
                 tokio::time::sleep(CLOCK_EXCHANGE).await;
             }

@@ -78,9 +78,8 @@ impl Run {
 
     /// Gives the application the messages that a lite pull consumer has fetched.
     fn poll_buffer(&mut self, consumer: usize, id: &QueueId) {
-        let Consumer { positions, buffered, .. } = &mut self.consumers[consumer];
-        if let Some((last, position)) = buffered.remove(id).zip(positions.get_mut(id)) {
-            position.consumed = Some(last + 1);
+        if let Some(position) = self.consumers[consumer].positions.get_mut(id) {
+            *position = position.after_poll();
         }
     }
 
@@ -119,9 +118,8 @@ impl Run {
                 .number("offset")
                 .unwrap_or(0),
         };
-        self.consumers[consumer].buffered.remove(id);
-        self.consumers[consumer].positions.insert(id.clone(), Position { next, consumed });
-        Ok(Position { next, consumed })
+        self.consumers[consumer].positions.insert(id.clone(), Position::new(next, consumed));
+        Ok(Position::new(next, consumed))
     }
 
     fn pull_request(
@@ -223,10 +221,8 @@ impl Run {
                 self.send_back(consumer, id, &record, *number).await?;
             }
         }
-        let (last, Consumer { positions, buffered, .. }) =
-            (messages.last().map(|message| message.0), &mut self.consumers[consumer]);
-        positions.insert(id.clone(), position.after_pull(is_push, next, last.filter(|_| is_push)));
-        buffered.extend(last.filter(|_| !is_push).map(|last| (id.clone(), last)));
+        let last = messages.last().map(|message| message.0);
+        self.consumers[consumer].positions.insert(id.clone(), position.after_pull(is_push, next, last));
         if is_polled {
             self.poll_buffer(consumer, id);
         }
@@ -362,8 +358,7 @@ impl Run {
         let next =
             self.dice.choose(position.next.max(queue.min)..queue.entries.len()).unwrap_or(position.next);
         self.model.sought(&name, &id, next);
-        self.consumers[consumer].buffered.remove(&id);
-        self.consumers[consumer].positions.insert(id.clone(), Position { next, consumed: Some(next) });
+        self.consumers[consumer].positions.insert(id.clone(), Position::new(next, Some(next)));
         self.pull(consumer, &id, true).await?;
         self.commit(consumer, &id, true).await;
         Ok(Some(format!("{name} in {id:?} from {} to {next}", position.next)))

@@ -99,7 +99,7 @@ impl<'a> JavaConsumer<'a> {
             reply = self.call(id.0, self.request(request::GET_MAX_OFFSET, id));
         }
         let next = reply.number("offset").unwrap_or_else(|_| panic!("no offset in {reply:?}"));
-        Position { next, consumed: is_stored.then_some(next) }
+        Position::new(next, is_stored.then_some(next))
     }
 
     /// Pulls once, following redirections, and consumes the messages.
@@ -113,7 +113,7 @@ impl<'a> JavaConsumer<'a> {
     pub fn prefetch(&mut self, id: QueueId, batch: u8) -> Pulled {
         let consumed = self.position(id).consumed;
         let pulled = self.pull(id, batch);
-        self.positions.insert(id, Position { next: pulled.offsets.end, consumed });
+        self.positions.insert(id, Position::new(pulled.offsets.end, consumed));
         pulled
     }
 
@@ -144,7 +144,7 @@ impl<'a> JavaConsumer<'a> {
             numbers.push(number(record.body));
             (last, rest) = (Some(record.queue_offset as usize), others);
         }
-        self.positions.insert(id, position.after_pull(is_push, next, last));
+        self.positions.insert(id, position.after_pull(is_push, next, last).after_poll());
         let is_moved = reply.code == response::PULL_OFFSET_MOVED;
         if is_push && is_moved {
             self.commit(id);

@@ -222,7 +222,7 @@ fn a_purge_after_a_restore_still_fences_a_group_without_an_offset() {
     assert_reads("lite", refill_and_purge(&node), || poll_java(&mut lite));
 
     let mut newer = JavaConsumer::new(&node, "newer", Style::LitePull, "*");
-    newer.positions.insert(QUEUE, Position { next: 36, consumed: None });
+    newer.positions.insert(QUEUE, Position::new(36, None));
     assert_reads("newer", 36..=39, || poll_java(&mut newer));
 }
 
@@ -232,7 +232,7 @@ fn a_purge_and_restart_still_fences_a_group_that_subscribed_after_the_restore() 
     node.start();
     node.restore(&node.back_up("backup"));
     let mut lite = subscribe_elsewhere(&node);
-    lite.positions.insert(QUEUE, Position { next: 36, consumed: Some(36) });
+    lite.positions.insert(QUEUE, Position::new(36, Some(36)));
     let retained = refill_and_purge(&node);
     node.cluster.stop("b1");
     node.start();
@@ -269,7 +269,7 @@ fn an_offset_query_of_another_client_still_fences_a_group_without_an_offset() {
     let mut newer = JavaConsumer::new(&node, "newer", Style::LitePull, "*");
     newer.heartbeat(QUEUE.0);
     assert_eq!(newer.position(QUEUE).next, 0);
-    newer.positions.insert(QUEUE, Position { next: 10, consumed: None });
+    newer.positions.insert(QUEUE, Position::new(10, None));
     assert_reads("newer", 220..=224, || poll_java(&mut newer));
 }
 
@@ -334,7 +334,7 @@ fn a_consumer_that_insists_on_its_position_skips_with_the_reason_restore() {
     raw.commit(QUEUE, 25).expect("failed to commit");
     lite.heartbeat(QUEUE.0);
     assert_eq!(lite.pull(QUEUE, 1).numbers, [210]);
-    lite.positions.insert(QUEUE, Position { next: 20, consumed: Some(20) });
+    lite.positions.insert(QUEUE, Position::new(20, Some(20)));
     assert_reads("lite", 220..=224, || poll_java(&mut lite));
 
     assert_caught_up(&node, &["raw", "lite"], 9);
@@ -356,7 +356,7 @@ fn a_stale_position_skips_nothing_after_the_restore_of_a_level_7_backup() {
         // Only `readers` has an offset in the backup.
         for group in ["strict", "readers"] {
             let mut consumer = JavaConsumer::new(&node, group, style, "*");
-            consumer.positions.insert(QUEUE, Position { next: stale, consumed: Some(stale) });
+            consumer.positions.insert(QUEUE, Position::new(stale, Some(stale)));
             assert_reads(&format!("{group} as {style:?}"), NEW, || {
                 // The backup has unconsumed messages too.
                 poll_java(&mut consumer).into_iter().filter(|number| NEW.contains(number)).collect()

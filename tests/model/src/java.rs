@@ -30,18 +30,32 @@ pub struct Position {
     pub next: usize,
     /// The value in the client's offset store.
     pub consumed: Option<usize>,
+    /// The last message that a lite pull consumer has fetched, if the application has yet to poll it.
+    pub buffered: Option<usize>,
 }
 
 impl Position {
+    pub fn new(next: usize, consumed: Option<usize>) -> Self {
+        Self { next, consumed, buffered: None }
+    }
+
     /// Returns the commit that the next pull carries.
     pub fn carried_commit(self, is_push: bool) -> Option<usize> {
         self.consumed.filter(|offset| is_push && *offset > 0)
     }
 
-    /// Returns the position after a response with the offset `next`, once its messages up to `last` are consumed.
+    /// Returns the position after a response with the offset `next` and messages up to `last`. A push consumer consumes them at once.
     #[must_use]
     pub fn after_pull(self, is_push: bool, next: usize, last: Option<usize>) -> Self {
-        // A lite pull consumer keeps committing its old offset until it gets a message.
-        Self { next, consumed: last.map(|last| last + 1).or(is_push.then_some(next)).or(self.consumed) }
+        match is_push {
+            true => Self::new(next, Some(last.map_or(next, |last| last + 1))),
+            false => Self { next, buffered: last.or(self.buffered), ..self },
+        }
+    }
+
+    /// Returns the position after the application has polled. Without a message, the client keeps committing its old offset.
+    #[must_use]
+    pub fn after_poll(self) -> Self {
+        Self::new(self.next, self.buffered.map(|last| last + 1).or(self.consumed))
     }
 }

@@ -67,8 +67,8 @@ pub struct Model {
     round: u64,
     /// The last time at which a leader may have changed.
     disturbed_at: Millis,
-    /// There has been a restore, or a topic has been deleted.
-    reuses_offsets: bool,
+    /// The topics that have been restored or deleted.
+    reused: BTreeSet<String>,
 }
 
 impl Model {

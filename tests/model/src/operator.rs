@@ -138,7 +138,7 @@ impl Model {
 
     /// Deletes a topic with its delayed and half messages. Retries of its messages may still arrive.
     pub fn topic_deleted(&mut self, name: &str) {
-        self.reuses_offsets = true;
+        self.reused.insert(name.to_owned());
         let Some(topic) = self.topics.remove(name) else { return };
         self.promises.values_mut().for_each(|promises| promises.retain(|promise| promise.topic != name));
         for number in topic.queues.values().flat_map(|queue| &queue.entries).filter_map(|entry| entry.number)
@@ -215,7 +215,8 @@ impl Model {
     /// Returns to the state of a backup.
     pub fn restored(&mut self, backup: &Self) {
         let (now, round, exceptions) = (self.now, self.round, std::mem::take(&mut self.exceptions));
-        *self = Self { now, round, exceptions, reuses_offsets: true, ..backup.clone() };
+        let reused = self.reused.iter().chain(self.topics.keys()).cloned().collect();
+        *self = Self { now, round, exceptions, reused, ..backup.clone() };
         for slot in self
             .topics
             .values_mut()

@@ -56,7 +56,7 @@ impl Model {
     /// Returns the reported skips. After a restore or a recreation, the broker cannot tell a seek from a stale offset.
     fn skips(&self, report: &TopicReport) -> impl Iterator<Item = (Reason, u64)> + use<> {
         let [retention, reset, restore] = report.skipped;
-        REASONS.into_iter().zip(if self.reuses_offsets {
+        REASONS.into_iter().zip(if self.reused.contains(&report.topic) {
             [retention, reset + restore, 0]
         } else {
             report.skipped
