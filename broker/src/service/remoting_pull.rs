@@ -424,7 +424,7 @@ impl<'a> Attempt<'a> {
         if let Some(key) = self.key.filter(|key| is_new && self.is_clustering(*key))
             && let Err(error) = Box::pin(self.open.consumer.pass_excluded(key, read)).await
         {
-            tracing::debug!(%error, "failed to pass excluded messages; the next pull retries");
+            tracing::debug!(group = self.pull.source.group.name, %error, "failed to pass excluded messages; the next pull retries");
         }
     }
 
@@ -436,11 +436,10 @@ impl<'a> Attempt<'a> {
     ) -> Result<(), BrokerError> {
         let Some(key) = self.key.filter(|key| self.is_clustering(*key)) else { return Ok(()) };
         self.open.consumer.omit_popped(key, self.pull.offset, self.is_push, response);
-        if self.is_push {
-            Ok(())
-        } else {
-            Box::pin(self.open.consumer.reopen_excluded(key, response, deadline)).await
+        if !self.is_push && self.open.consumer.has_excluded(key, response) {
+            Box::pin(self.open.consumer.reopen_excluded(key, response, deadline)).await?;
         }
+        Ok(())
     }
 
     /// Moves the consumer to the oldest message, or a push consumer to its group's offset.

@@ -149,6 +149,7 @@ async fn record_since(
     let item = encode_command(command::SUBSCRIPTION, &SubscriptionCommand { began, ..command });
     // Cleaning a full disk waits for this. Apply rejects it only if the group or the topic was deleted.
     broker.raft.propose_ignoring_capacity(term, vec![item], deadline).await?;
+    tracing::debug!(group = broker.name, consumer_group = group.name, topic = topic.name, state = ?merged, "recorded a subscription");
     Ok(true)
 }
 

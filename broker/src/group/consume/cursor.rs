@@ -101,10 +101,14 @@ impl ConsumeService {
 
     /// Returns the offset that the group will have after the next flush.
     pub(crate) fn latest_commit(&self, key: ProgressKey) -> Option<u64> {
-        let pending = self.pulls.pending.lock().get(&key).copied();
         let cursor = self.cursor(key);
-        let pending = pending.filter(|commit| commit.reset_index == cursor.unwrap_or_default().reset_index);
-        pending.map(|commit| commit.offset).max(cursor.map(|cursor| cursor.offset))
+        self.pending_commit(key, cursor.unwrap_or_default()).max(cursor.map(|cursor| cursor.offset))
+    }
+
+    /// Returns the offset that waits for the next flush, unless it dates from before the cursor's last reset.
+    pub(super) fn pending_commit(&self, key: ProgressKey, cursor: Cursor) -> Option<u64> {
+        let pending = self.pulls.pending.lock().get(&key).copied()?;
+        (pending.reset_index == cursor.reset_index).then_some(pending.offset)
     }
 
     /// Collects a commit for the next flush. It can only raise the offset. Returns false if it would have no effect.

@@ -112,6 +112,12 @@ impl PulledOffsets {
     }
 }
 
+/// Returns the offset of the first message of a pull between the consumer's last commit and `end`.
+fn first_excluded(cursor: Cursor, end: u64, response: &PullResponse) -> Option<u64> {
+    let mut offsets = response.messages.iter().map(|message| message.queue_offset);
+    offsets.find(|offset| !cursor.popped && !cursor.fenced && (cursor.position()..end).contains(offset))
+}
+
 impl ConsumeService {
     /// Locks the table of the current term.
     fn pulled(&self) -> MutexGuard<'_, PulledOffsets> {
@@ -213,29 +219,28 @@ impl ConsumeService {
         Ok(())
     }
 
-    /// Moves the cursor back to a message that [`Self::pass_excluded`] has passed, but that a pull with another filter returns.
-    /// The consumer's commit could not, if it equals the last one.
+    /// Returns whether a pull has a message that [`Self::pass_excluded`] has passed, because its filter has changed.
+    pub(crate) fn has_excluded(&self, key: ProgressKey, response: &PullResponse) -> bool {
+        !response.messages.is_empty()
+            && self.cursor(key).is_some_and(|cursor| {
+                let end = self.pending_commit(key, cursor).unwrap_or(0).max(cursor.offset);
+                first_excluded(cursor, end, response).is_some()
+            })
+    }
+
+    /// Moves the cursor back to the first such message. The consumer's commit could not, if it equals the last one.
     pub(crate) async fn reopen_excluded(
         &self,
         key: ProgressKey,
         response: &PullResponse,
         deadline: Instant,
     ) -> Result<(), BrokerError> {
-        let passed = |end: Option<u64>| {
-            let cursor = self.cursor(key).filter(|cursor| !cursor.popped && !cursor.fenced)?;
-            let mut offsets = response.messages.iter().map(|message| message.queue_offset);
-            let first =
-                offsets.find(|offset| (cursor.position()..end.unwrap_or(cursor.offset)).contains(offset))?;
-            Some((cursor.reset_index, first))
-        };
-        if passed(self.latest_commit(key)).is_none() {
-            return Ok(());
-        }
         let term = self.leader_term()?;
         self.flush_commit(key, term, deadline).await?;
-        if let Some(position) = passed(None) {
-            let item = self.pull_commit_item(key, position, Action::Set);
-            Box::pin(self.propose(term, vec![item], deadline)).await?;
+        let cursor = self.cursor(key).unwrap_or_default();
+        if let Some(first) = first_excluded(cursor, cursor.offset, response) {
+            let item = self.pull_commit_item(key, (cursor.reset_index, first), Action::Set);
+            self.propose(term, vec![item], deadline).await?;
         }
         Ok(())
     }

@@ -291,7 +291,8 @@ impl Retention {
         Ok((PurgeResult { segments: count, bound }, holder.filter(|_| used.when_full == WhenFull::Refuse)))
     }
 
-    /// Purges the segments with these crossing bytes, or as many as the steps before a failure cover. Returns their number and the floor.
+    /// Purges the oldest segments, one for each entry of `crossing`, or as many as the steps before a failure cover. Returns their
+    /// number and the floor.
     async fn purge_in_steps(
         &self,
         pass: Pass<'_>,

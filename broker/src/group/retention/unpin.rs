@@ -63,7 +63,7 @@ async fn unpinned(view: &StateView, segments: &[SealedSegment]) -> Result<Vec<u6
     Ok(bytes)
 }
 
-/// Divides the purge of the segments with these crossing bytes. Returns the number of purged segments after each step.
+/// Divides the purge of the oldest segments, one for each entry of `crossing`. Returns the number of purged segments after each step.
 pub(super) fn steps(segments: &[SealedSegment], crossing: &[u64], may_copy: bool) -> Vec<usize> {
     let mut steps = Vec::new();
     for (count, bytes) in (1..crossing.len()).zip(crossing) {
