@@ -303,7 +303,8 @@ impl BrokerService {
         copies.map(|copy| copy.broker_group).filter(|name| *name != broker.name)
     }
 
-    /// Sends a request to the leader of its broker group. If that fails, this node's member of that group responds, if any.
+    /// Sends a request to the leader of its broker group. If that fails, this node's member of that group responds if it is
+    /// caught up. One that is not may still have the subscriptions of a deleted topic.
     async fn exchange(
         &self,
         request: ExchangeSubscriptionsRequest,
@@ -323,7 +324,8 @@ impl BrokerService {
                 return Some(response);
             }
         }
-        let member = self.cluster.groups.serving_named(&request.group)?;
+        let groups = &self.cluster.groups;
+        let member = groups.named(&request.group).filter(|member| groups.is_caught_up(&member.name))?;
         Some(list(&member.open().ok()?.view, Moment::now(member), request))
     }
 
