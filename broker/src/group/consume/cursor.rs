@@ -101,14 +101,17 @@ impl ConsumeService {
 
     /// Returns the offset that the group will have after the next flush.
     pub(crate) fn latest_commit(&self, key: ProgressKey) -> Option<u64> {
-        let cursor = self.cursor(key);
-        self.pending_commit(key, cursor.unwrap_or_default()).max(cursor.map(|cursor| cursor.offset))
+        let (cursor, pending) = self.cursor_and_pending(key);
+        pending.max(cursor.map(|cursor| cursor.offset))
     }
 
-    /// Returns the offset that waits for the next flush, unless it dates from before the cursor's last reset.
-    pub(super) fn pending_commit(&self, key: ProgressKey, cursor: Cursor) -> Option<u64> {
-        let pending = self.pulls.pending.lock().get(&key).copied()?;
-        (pending.reset_index == cursor.reset_index).then_some(pending.offset)
+    /// Returns the cursor, and the offset that waits for the next flush unless it dates from before the last reset.
+    pub(super) fn cursor_and_pending(&self, key: ProgressKey) -> (Option<Cursor>, Option<u64>) {
+        // In this order, because a flush forgets a commit after it is applied.
+        let pending = self.pulls.pending.lock().get(&key).copied();
+        let cursor = self.cursor(key);
+        let pending = pending.filter(|commit| commit.reset_index == cursor.unwrap_or_default().reset_index);
+        (cursor, pending.map(|commit| commit.offset))
     }
 
     /// Collects a commit for the next flush. It can only raise the offset. Returns false if it would have no effect.
@@ -328,7 +331,11 @@ impl ConsumeService {
     }
 }
 
-fn command(key: ProgressKey, (reset_index, offset): (u64, u64), action: Action) -> PullCommitCommand {
+pub(super) fn command(
+    key: ProgressKey,
+    (reset_index, offset): (u64, u64),
+    action: Action,
+) -> PullCommitCommand {
     PullCommitCommand {
         group_id: key.group.id,
         group_incarnation: key.group.incarnation,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::pull_commit_command::Action;
 use mq_protocol::cluster::skipping_commit_command::Commit;
-use mq_protocol::cluster::{OffsetRange, SkippingCommitCommand};
+use mq_protocol::cluster::{OffsetRange, PullCommitCommand, SkippingCommitCommand};
 use mq_protocol::command;
 use mq_protocol::feature_level::PASS_EXCLUDED;
 use mq_store::item::EncodedItem;
@@ -18,7 +18,7 @@ use rustc_hash::FxHashMap;
 
 use super::ConsumeService;
 use super::ack::encode_item;
-use super::cursor::Cursor;
+use super::cursor::{self, Cursor};
 use super::pull::QueueRead;
 use crate::model::{BrokerError, PullResponse};
 use crate::state::delivery::Moved;
@@ -47,6 +47,8 @@ struct Pulls {
     replayed_end: Option<u64>,
     /// A message that a lite pull consumer is known to get, so that no search need start there.
     wanted: Option<u64>,
+    /// Counts the pulls, so that a search notices one that overtakes it.
+    count: u64,
     /// The last consumer, if it keeps its own position and is not a member of the group.
     independent: Option<(String, Instant)>,
 }
@@ -61,6 +63,7 @@ impl Pulls {
             stale_position: None,
             replayed_end: None,
             wanted: None,
+            count: 0,
             independent: None,
         }
     }
@@ -145,6 +148,7 @@ impl ConsumeService {
             pulls.replayed_end = Some(cursor.end);
         }
         pulls.record(offsets);
+        pulls.count += 1;
         pulls.independent = independent.map(|name| (name.to_owned(), Instant::now()));
     }
 
@@ -198,9 +202,14 @@ impl ConsumeService {
         else {
             return Ok(());
         };
-        if self.raft.status().feature_level < PASS_EXCLUDED
+        let (wanted, count) = {
+            let mut table = self.pulled();
+            let pulls = table.entry(key, cursor);
+            (pulls.wanted, pulls.count)
+        };
+        if wanted == Some(cursor.offset)
+            || self.raft.status().feature_level < PASS_EXCLUDED
             || read.offset > self.view.queue_range(key.queue).1
-            || self.pulled().entry(key, cursor).wanted == Some(cursor.offset)
         {
             return Ok(());
         }
@@ -208,12 +217,11 @@ impl ConsumeService {
         let is_unchanged = self
             .cursor(key)
             .is_some_and(|now| (now.reset_index, now.offset) == (cursor.reset_index, cursor.offset));
-        if is_unchanged {
-            let mut table = self.pulled();
-            let pulls = table.entry(key, cursor);
+        let mut table = self.pulled();
+        // A later pull may have gone back with another filter. The lock is held until such a pull can see the collected commit.
+        if let Some(pulls) = table.queues.get_mut(&key).filter(|pulls| is_unchanged && pulls.count == count) {
             pulls.record(cursor.offset..end);
             pulls.wanted = is_wanted.then_some(end);
-            drop(table);
             self.collect(key, end, Some(cursor.offset));
         }
         Ok(())
@@ -221,11 +229,11 @@ impl ConsumeService {
 
     /// Returns whether a pull has a message that [`Self::pass_excluded`] has passed, because its filter has changed.
     pub(crate) fn has_excluded(&self, key: ProgressKey, response: &PullResponse) -> bool {
-        !response.messages.is_empty()
-            && self.cursor(key).is_some_and(|cursor| {
-                let end = self.pending_commit(key, cursor).unwrap_or(0).max(cursor.offset);
-                first_excluded(cursor, end, response).is_some()
-            })
+        if response.messages.is_empty() {
+            return false;
+        }
+        let (Some(cursor), pending) = self.cursor_and_pending(key) else { return false };
+        first_excluded(cursor, pending.unwrap_or(0).max(cursor.offset), response).is_some()
     }
 
     /// Moves the cursor back to the first such message. The consumer's commit could not, if it equals the last one.
@@ -239,8 +247,10 @@ impl ConsumeService {
         self.flush_commit(key, term, deadline).await?;
         let cursor = self.cursor(key).unwrap_or_default();
         if let Some(first) = first_excluded(cursor, cursor.offset, response) {
-            let item = self.pull_commit_item(key, (cursor.reset_index, first), Action::Set);
-            self.propose(term, vec![item], deadline).await?;
+            let set = cursor::command(key, (cursor.reset_index, first), Action::Set);
+            let command = PullCommitCommand { excluded_from: Some(first), ..set };
+            // Apply rejects it if a commit has passed the message meanwhile.
+            self.propose(term, vec![encode_item(command::PULL_COMMIT, &command)], deadline).await?;
         }
         Ok(())
     }

@@ -76,13 +76,15 @@ impl Deliveries {
         let offset = command.offset.max(min);
         let lowers = progress.is_some_and(|progress| offset < progress.first_unsettled());
         let excluded_from = command.excluded_from.filter(|_| self.passes_excluded);
-        let is_behind =
-            progress.zip(excluded_from).is_some_and(|(progress, from)| progress.first_unsettled() < from);
+        let is_overtaken = progress.zip(excluded_from).is_some_and(|(progress, from)| match action {
+            Action::Set => progress.popped || !lowers || progress.pull_commit.is_none_or(|at| at > from),
+            _ => progress.first_unsettled() < from,
+        });
         match action {
             _ if command.reset_index != reset_index => return Err(Code::Rejected),
             Action::Unfence if fenced => self.update_cursor(key, batch, |progress| progress.fenced = false),
             Action::Unfence => {}
-            _ if fenced || is_behind => return Err(Code::Rejected),
+            _ if fenced || is_overtaken => return Err(Code::Rejected),
             _ if offset > next => return Err(Code::OffsetAboveEnd),
             Action::Set if lowers => self.set_cursor(key, offset, batch),
             Action::Raise if lowers => {}
@@ -95,6 +97,8 @@ impl Deliveries {
                 let records_pops = self.records_pops;
                 self.update_cursor(key, batch, |progress| {
                     if excluded_from.is_some() {
+                        // Unless popped messages follow the commit, a pull between it and the cursor omits nothing.
+                        progress.popped &= committed != Some(progress.cursor);
                         // The consumer keeps repeating its commit, which must not move the cursor back.
                         progress.cursor = offset.max(progress.cursor);
                         progress.pull_commit =

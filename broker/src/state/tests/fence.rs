@@ -128,3 +128,17 @@ fn earlier_levels_keep_their_commands_and_rows() {
     }
     assert!(dump(&*fixture.state).contains(&(CURSORS, KEY.encode().to_vec(), 1u64.to_be_bytes().to_vec())));
 }
+
+#[test]
+fn a_return_to_excluded_messages_undoes_no_commit() {
+    let fixture = &mut Fixture::with_topic_and_group();
+    fixture.feature_level = feature_level::PASS_EXCLUDED;
+    fixture.send(6, 0);
+    let (pass, back) = (|from| pull_commit(Raise, 4, 0, Some(from)), |to| pull_commit(Set, to, 0, Some(to)));
+    assert_eq!(step(fixture, commit(Raise, 1, 0)), (Code::Ok, 1, false));
+    assert_eq!(step(fixture, pass(1)), (Code::Ok, 4, false));
+    assert_eq!(step(fixture, back(2)), (Code::Ok, 2, false));
+    assert_eq!(step(fixture, pass(2)), (Code::Ok, 4, false));
+    assert_eq!(step(fixture, commit(Set, 5, 0)), (Code::Ok, 5, false));
+    assert_eq!(step(fixture, back(3)), (Code::Rejected, 5, false));
+}

@@ -1,6 +1,6 @@
 //! No message is skipped silently: where subscriptions start, what they protect, and how skips are counted.
 
-use mq_broker::config::PortSection;
+use mq_broker::config::{GroupSection, PortSection};
 use mq_broker::{Broker, Config};
 use mq_protocol::cluster::message_admin_client::MessageAdminClient;
 use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
@@ -11,6 +11,7 @@ use mq_protocol::cluster::{
     reset_offset_request::To,
 };
 use mq_remoting::{Client, Frame, request, response};
+use mq_runtime::shutdown::Shutdown;
 
 use super::offsets::{commit, offset, query, reset};
 use super::pulling::{code, heartbeat, outcome, produce, put_topic, started};
@@ -60,11 +61,15 @@ async fn commit_one_way(client: &mut Client, to: i64) -> u64 {
     offset(client, query("g")).await
 }
 
-/// Starts a node with small segments, which purges only on request.
-async fn start_small(config: &mut Config) -> Vec<Broker> {
+/// Gives a node small segments, which it purges only on request.
+fn use_small_segments(config: &mut Config) {
     (config.log.segment_size, config.log.frame_limit, config.limits.body_bytes_max) =
         (64 << 10, 32 << 10, 16 << 10);
     config.retention.clean_interval_ms = 600_000;
+}
+
+async fn start_small(config: &mut Config) -> Vec<Broker> {
+    use_small_segments(config);
     support::start(std::slice::from_ref(config)).await
 }
 
@@ -188,6 +193,48 @@ async fn a_subscription_in_another_broker_group_does_not_revive_a_deleted_group(
         SubscriptionAdminClient::new(channel(&config.api_listen)).exchange_subscriptions(exchange).await;
     let merged = merged.expect("a response").into_inner().subscriptions[0].state.expect("a state");
     assert_eq!((merged.generation, merged.ended), (4, false));
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_behind_does_not_revive_the_subscriptions_of_a_deleted_topic() {
+    let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut configs = support::cluster(dir.path(), 3);
+    let members = configs[0].broker.group[0].members[..1].to_vec();
+    configs[0].broker.group.push(GroupSection { name: "broker-b".into(), members });
+    (configs[0].disk.clean_percent, configs[0].disk.clean_forcibly_percent) = (1, 1);
+    configs.iter_mut().for_each(use_small_segments);
+    let (config, mut brokers) = (&configs[0], support::join(&configs).await);
+    let client = &support::Client::for_node(config);
+    // These segments make a purge fetch the subscriptions.
+    create_copy(config, "broker-b").await;
+    for _ in 0..20 {
+        client.store(message("t", vec![0; 8 << 10])).await;
+    }
+    consume(client, "g", 20).await;
+    create_copy(config, "broker-a").await;
+    delete_copy(config, "broker-b").await;
+    let member = brokers[0].groups().named("broker-a").expect("a member").clone();
+    let index = member.raft.status().last;
+    wait_until("the member is up to date", async || member.raft.status().applied >= index).await;
+    drop(member);
+    brokers.remove(0).stop().await;
+    wait_for_leader(&brokers).await;
+    delete_copy(&configs[1], "broker-a").await;
+    stop(brokers).await;
+
+    // Its member of broker-a still has the topic, and no leader.
+    let first = Broker::start(config.clone(), support::deps(), Shutdown::new()).await.expect("starts");
+    let member = |name| first.groups().named(name).expect("a member");
+    wait_until("broker-b serves", async || member("broker-b").leads()).await;
+    wait_until("the old topic is loaded", async || member("broker-a").topic("", "t").is_some()).await;
+    create_copy(config, "broker-b").await;
+    let purged = purge(config, "broker-b").await;
+    assert_eq!((balance(config, "broker-b", "g").await, purged), (None, 0));
+    let mut brokers = support::join(&configs[1..]).await;
+    wait_until("cleaning resumes", async || purge(config, "broker-b").await > 0).await;
+    assert_eq!(balance(config, "broker-b", "g").await, None);
+    brokers.push(first);
     stop(brokers).await;
 }
 
@@ -472,6 +519,26 @@ async fn a_lite_pull_consumer_can_seek_back_to_messages_that_its_filter_has_excl
     assert_eq!(bodies(&ok(client, lite_pull(0, 32)).await), ["b", "b"]);
     assert_eq!(commit_one_way(client, 0).await, 0, "a successor would get them too");
     assert_eq!(commit_one_way(client, 1).await, 1);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn excluded_messages_that_follow_acknowledged_ones_can_be_pulled_after_a_seek() {
+    let (_env, configs, brokers) = started(1).await;
+    produce(&mut connect(&configs[0]).await, &["a"; 3]).await;
+    consume(&support::Client::for_node(&configs[0]), "g", 3).await;
+    // A new leader admits pulls at once.
+    stop(brokers).await;
+    let brokers = support::start(&configs).await;
+    let client = &mut connect(&configs[0]).await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    produce(client, &["b", "b"]).await;
+    for offset in [3, 5] {
+        assert_eq!(outcome(client, lite_pull(offset, 32).with("subscription", "a")).await.1, 5);
+    }
+    assert_eq!(commit_one_way(client, 3).await, 5);
+    assert_eq!(bodies(&ok(client, lite_pull(3, 32)).await), ["b", "b"]);
+    assert_eq!(commit_one_way(client, 3).await, 3);
     stop(brokers).await;
 }
 
