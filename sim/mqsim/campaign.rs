@@ -14,6 +14,8 @@ use crate::{Target, broker, command_hint, print_line, shrink};
 
 /// Real time after which a run counts as an endless loop.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
+/// A short search misses most pairs of operations, so a longer list says nothing.
+const PAIRS_LISTED: usize = 100;
 
 #[derive(clap::Args)]
 #[command(group(clap::ArgGroup::new("limit").required(true).multiple(true)))]
@@ -87,7 +89,12 @@ pub async fn search(options: &Options) -> ExitCode {
         let apart = Vec::from_iter(
             all.filter(|pair| !pairs.contains(&pair.map(str::to_owned))).map(|pair| pair.join("+")),
         );
-        print_line(&format!("{} pairs of operations never met: {}", apart.len(), apart.join(" ")));
+        let names = if (1..=PAIRS_LISTED).contains(&apart.len()) {
+            format!(": {}", apart.join(" "))
+        } else {
+            String::new()
+        };
+        print_line(&format!("{} pairs of operations never met{names}", apart.len()));
     }
     print_line(&format!(
         "seeds from {first}: {passed} passed, {failed} failed in {} s",

@@ -37,7 +37,7 @@ enum Command {
         /// Runs brokers and name servers against the model of their clients, instead of one Raft group.
         #[arg(long)]
         broker: bool,
-        /// Runs only the steps with these indexes, such as `0,4,5`.
+        /// Runs only the steps with these indexes, such as `0,4,5`, in the seed's order. Without any, only the cluster is set up.
         #[arg(long, value_name = "INDEXES", value_delimiter = ',', num_args = 0.., requires = "broker")]
         steps: Option<Vec<usize>>,
         /// Prints the log, optionally with a filter such as `info,mq_raft=debug,disk=debug`. The run stays the same.
@@ -112,13 +112,14 @@ fn main() -> ExitCode {
 fn fail_on_panic(target: Target) {
     let seed = target.seed;
     std::panic::set_hook(Box::new(move |panic| {
-        let (reason, place) =
-            (panic.payload_as_str().unwrap_or("panic"), panic.location().map(ToString::to_string));
-        print_line(&format!(
-            "seed {seed} failed: {} {reason} ({})",
-            trace::prefix(),
-            place.unwrap_or_default()
-        ));
+        let reason = match panic.payload().downcast_ref::<mq_model::Violation>() {
+            Some(violation) => violation.to_string(),
+            None => {
+                let place = panic.location().map(ToString::to_string).unwrap_or_default();
+                format!("{} ({place})", panic.payload_as_str().unwrap_or("panic"))
+            }
+        };
+        print_line(&format!("seed {seed} failed: {} {reason}", trace::prefix()));
         broker::journal().iter().for_each(|line| print_line(line));
         print_line(&target.replay_hint());
         mq_sim::exit(1)

@@ -84,7 +84,7 @@ pub async fn run(seed: u64, selection: Option<&[usize]>) -> String {
         }
         Checked::Ok(())
     };
-    result.await.unwrap_or_else(|violation| panic!("{violation}"));
+    result.await.unwrap_or_else(|violation| std::panic::panic_any(violation));
     let progress = mq_sim::progress();
     format!(
         "{:?}, {:.0?}, {} thread switches, trace {:016x}; exceptions {:?}; operations {}",

@@ -213,7 +213,8 @@ impl fmt::Display for Plan {
         let disk = self.disk_bytes >> 20;
         write!(
             f,
-            "{layout:?} of {broker_groups:?}, {disk} MiB, segments {segment_size}, frames {frame_limit}, {large:?}, {settings:?}"
+            "{broker_groups:?} in layout {layout:?}, disks of {disk} MiB, segment size {segment_size}, frame limit {frame_limit}, \
+             large size {large:?}, settings {settings:?}"
         )?;
         self.groups.iter().try_for_each(|group| write!(f, "\n  {group:?}"))
     }

@@ -216,7 +216,7 @@ impl Run {
             .then(|| format!(" after {} ms", level.map_or(delay, level_delay)));
         let path = queue.map_or("gRPC".to_owned(), |queue| format!("{queue:?}"));
         note(&format!(
-            "{count} of {bytes} bytes from {} to {} by {path}{}",
+            "{count} messages of {bytes} bytes, numbered from {}, to {} by {path}{}",
             self.producer.last_number + 1,
             topic.name,
             timing.unwrap_or_default()

@@ -24,13 +24,15 @@ pub enum Property {
 pub struct Violation {
     pub property: Property,
     pub text: String,
+    /// The file and line of the check.
+    pub source: &'static str,
 }
 
 pub type Checked<T = ()> = Result<T, Violation>;
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.property, self.text)
+        write!(f, "{:?}: {} ({})", self.property, self.text, self.source)
     }
 }
 
@@ -38,7 +40,11 @@ impl fmt::Display for Violation {
 #[macro_export]
 macro_rules! violation {
     ($property:ident, $($text:tt)+) => {
-        $crate::Violation { property: $crate::Property::$property, text: format!($($text)+) }
+        $crate::Violation {
+            property: $crate::Property::$property,
+            text: format!($($text)+),
+            source: concat!(file!(), ":", line!()),
+        }
     };
 }
 
