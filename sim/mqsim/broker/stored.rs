@@ -205,15 +205,19 @@ impl Run {
         let retired =
             Vec::from_iter(self.plan.broker_groups.iter().filter(|name| !self.broker_groups.contains(name)));
         let describe = async |admin: &mq_client::admin::Admin| {
-            let (routes, mut groups, mut keys) =
+            let (mut routes, mut groups, mut keys) =
                 (admin.topic_routes().await?, admin.broker_groups().await?, admin.list_kv("").await?);
+            // A paused broker group can time out at any moment, and a route then omits its leader.
             groups.iter_mut().for_each(|group| group.lost = false);
+            for copy in routes.iter_mut().flat_map(|route| &mut route.groups) {
+                (copy.lost, copy.leader_client_address) = Default::default();
+            }
             if !retired.is_empty() {
                 // The name servers delete its keys in the background.
                 keys.entries.retain(|entry| !retired.iter().any(|name| entry.key.contains(**name)));
                 keys.revision = 0;
             }
-            Ok(format!("{routes:?} {groups:?} {keys:?}").replace("lost: true", "lost: false"))
+            Ok(format!("{routes:?} {groups:?} {keys:?}"))
         };
         self.must("read the name servers", describe).await
     }
@@ -291,7 +295,13 @@ impl Run {
         for broker_group in self.broker_groups.clone() {
             self.create_copy(&FILLER, Scope::Named(vec![broker_group.to_owned()])).await?;
             self.observe().await?;
-            self.send_many(&FILLER, 3 * self.plan.segment_size / 8_000, 8_000).await?;
+            // A disk that was full can reject sends until the next measurement.
+            let (count, patience) = (3 * self.plan.segment_size / 8_000, Patience::new());
+            while let Some(rejection) =
+                self.send_many(&FILLER, count, 8_000).await?.filter(|text| !text.is_empty())
+            {
+                patience.wait(violation!(Rejections, "the disks were freed, but {rejection}")).await?;
+            }
             self.delete_topic(FILLER.name).await?;
         }
         self.wire.disconnect_all();
