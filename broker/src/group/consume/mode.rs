@@ -82,11 +82,14 @@ impl ConsumeService {
         let resolved = self.resolve(subscription)?;
         let may_begin = || mode == Mode::Pop || !self.is_processing(&resolved);
         self.modes.admit(resolved.key(), mode, Instant::now(), may_begin).ok_or_else(|| {
-            let (active, rejected) = if mode == Mode::Pop { ("pull", "POP") } else { ("POP", "pull") };
+            let (active, rejected, condition) = match mode {
+                Mode::Pop => ("pull", "POP", ""),
+                Mode::Pull => ("POP", "pull", " and its deliveries are acknowledged or have expired"),
+            };
             let Subscription { group, topic, .. } = subscription;
             let text = format!(
                 "consumer group {group:?} is consuming topic {topic:?} in {active} mode; {rejected} consumers can \
-                 start {} s after the last {active} consumer has stopped, or use another group (gRPC consumers use POP)",
+                 start {} s after the last {active} consumer has stopped{condition}, or use another group (gRPC consumers use POP)",
                 IDLE.as_secs()
             );
             Error::new(ErrorCode::Forbidden, text)
