@@ -38,7 +38,7 @@ impl Run {
     }
 
     /// Returns whether a report may only reflect a member's heartbeat from before the topic was created.
-    fn is_only_announced(&self, TopicReport { group, topic, .. }: &TopicReport) -> bool {
+    pub(super) fn is_only_announced(&self, TopicReport { group, topic, .. }: &TopicReport) -> bool {
         let announces = |consumer: &Consumer| {
             consumer.plan.name == *group
                 && consumer.plan.style != Style::Simple

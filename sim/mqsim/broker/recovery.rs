@@ -9,7 +9,7 @@ use mq_protocol::cluster::{BackupGroup, BackupManifest};
 use mq_store::OsFileSystem;
 use mq_store::fs::{OpenMode, write_file};
 
-use super::plan::Layout;
+use super::plan::{GroupPlan, Layout, Style};
 use super::produce::Producer;
 use super::servers::Server;
 use super::space::Rules;
@@ -31,6 +31,7 @@ pub struct Recovery {
 pub struct Moment {
     model: Model,
     producer: Producer,
+    styles: Vec<Style>,
     rules: Rules,
     logs: Vec<Log>,
     changes: u64,
@@ -42,6 +43,7 @@ impl Run {
         Ok(Moment {
             model: self.model.clone(),
             producer: self.producer.clone(),
+            styles: self.consumers.iter().map(|consumer| consumer.plan.style).collect(),
             rules: self.retention.rules,
             logs: self.retention.logs.clone(),
             changes: self.changes,
@@ -183,6 +185,14 @@ impl Run {
             };
             consumer.positions.retain(|id, position| is_kept(id, position.next));
             consumer.outdate(|_| true);
+        }
+        for (consumer, style) in moment.styles.iter().enumerate() {
+            let GroupPlan { name, style: current, from_first, .. } = self.consumers[consumer].plan.clone();
+            if current != *style {
+                // The deliveries of the former kind of consumer are back, and must expire first.
+                self.skip_to(self.model.last_wait(&name)).await?;
+                self.model.restyled(&name, current == Style::Simple || from_first);
+            }
         }
         Ok(Some(String::new()))
     }

@@ -223,7 +223,10 @@ impl Run {
     }
 
     async fn describe_brokers(&mut self) -> Checked<Vec<String>> {
-        let mut parts = vec![format!("{:?}", self.progress().await?)];
+        let mut reports = self.progress().await?;
+        // A restart ends the membership.
+        reports.retain(|report| !self.is_only_announced(report));
+        let mut parts = vec![format!("{reports:?}")];
         for group in self.broker_groups.clone() {
             let describe = async |admin: &mq_client::admin::Admin| {
                 let mut consumer_groups = admin.subscription_groups(group).await?;
