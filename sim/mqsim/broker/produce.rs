@@ -5,6 +5,7 @@ use std::time::Duration;
 use mq_model::java::level_delay;
 use mq_model::{Cause, Checked, Message, Millis, Promise, require, violation};
 use mq_protocol::message::id::offset_of_message_id;
+use mq_protocol::token::{RecallHandle, TransactionId};
 use mq_protocol::{MessageType, v2};
 use mq_remoting::{Frame, request};
 
@@ -38,6 +39,18 @@ pub struct Pending {
     handle: Handle,
     /// From then on, the message may have been delivered or have expired.
     pub valid_until: Millis,
+}
+
+impl Pending {
+    fn broker_group(&self) -> String {
+        match &self.handle {
+            Handle::Recall(name, _) | Handle::Half(name, ..) => (*name).to_owned(),
+            Handle::Grpc(id) if self.topic.kind == MessageType::Transaction => {
+                TransactionId::decode(id).expect("a transaction id").broker_group
+            }
+            Handle::Grpc(handle) => RecallHandle::decode(handle).expect("a recall handle").broker_group,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -304,7 +317,8 @@ impl Run {
     fn take_pending(&mut self, kind: MessageType, count: usize) -> Vec<Pending> {
         let (mut left, mut taken) = (count, Vec::new());
         for pending in self.dice.shuffled(std::mem::take(&mut self.producer.pending)) {
-            let is_gone = matches!(pending.handle, Handle::Recall(name, _) | Handle::Half(name, ..) if !self.broker_groups.contains(&name));
+            // A retired broker group has no leader to respond.
+            let is_gone = self.broker_groups.iter().all(|name| *name != pending.broker_group());
             if pending.topic.kind == kind && left > 0 && !is_gone {
                 left -= 1;
                 taken.push(pending);
