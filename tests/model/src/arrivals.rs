@@ -64,7 +64,7 @@ pub struct Stored {
 
 impl Model {
     pub fn sent(&mut self, number: u64, message: Message, promise: Promise) {
-        self.messages.insert(number, (message, Vec::new()));
+        self.messages.insert(number, crate::Sent { message, places: Vec::new(), copies: 0 });
         self.promise(number, promise);
     }
 
@@ -74,7 +74,7 @@ impl Model {
 
     /// Records that a delayed message was recalled, or that a transaction has ended without its message.
     pub fn withdrawn(&mut self, number: u64) -> Checked {
-        let places = self.messages.get(&number).map_or(&[][..], |(_, places)| places);
+        let places = self.messages.get(&number).map_or(&[][..], |sent| &sent.places);
         require!(Balance, places.is_empty(), "message {number} was withdrawn, but is at {places:?}");
         self.promises.remove(&number);
         Ok(())
@@ -157,7 +157,7 @@ impl Model {
             (Some(kept), _) => kept,
             (None, Some(group)) => (Cause::DeadLetter, self.dead_lettered(group, id.broker_group, number)?),
             (None, None) => {
-                let places = &self.messages[&number].1;
+                let places = &self.messages[&number].places;
                 return Err(violation!(
                     Balance,
                     "nothing explains {stored:?} in {id:?}; it is also at {places:?}"
@@ -185,7 +185,10 @@ impl Model {
             may_be_released: false,
             is_redriven: false,
         };
-        self.messages.entry(number).and_modify(|(_, places)| places.push((id.clone(), offset)));
+        self.messages.entry(number).and_modify(|sent| {
+            sent.places.push((id.clone(), offset));
+            sent.copies += 1;
+        });
         self.append(id, entry, Fate::Owed);
         Ok(())
     }

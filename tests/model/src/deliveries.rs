@@ -188,7 +188,7 @@ impl Model {
 
     /// Settles the delivery that a dead letter stands for, and returns the time from which it could.
     pub(crate) fn dead_lettered(&mut self, group: &str, broker_group: &str, number: u64) -> Checked<Millis> {
-        let places = self.messages[&number].1.iter().filter(|(id, _)| id.broker_group == broker_group);
+        let places = self.messages[&number].places.iter().filter(|(id, _)| id.broker_group == broker_group);
         let rank = |place: &Place| {
             let time = self.exhausted_at(group, place)?;
             let doubt = match self.slot(group, place)? {

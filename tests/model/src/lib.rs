@@ -54,6 +54,15 @@ pub struct Group {
     pub starts_at_oldest: bool,
 }
 
+#[derive(Clone, Debug)]
+struct Sent {
+    message: Message,
+    /// Its entries in the queues that still exist.
+    places: Vec<Place>,
+    /// The number of entries that it has ever had.
+    copies: usize,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     /// True time, which the caller keeps current.
@@ -61,7 +70,7 @@ pub struct Model {
     pub topics: BTreeMap<String, Topic>,
     pub groups: BTreeMap<String, Group>,
     pub exceptions: BTreeSet<Exception>,
-    messages: BTreeMap<u64, (Message, Vec<Place>)>,
+    messages: BTreeMap<u64, Sent>,
     promises: BTreeMap<u64, Vec<Promise>>,
     /// Rises whenever the model agrees with the reports. Events of one round may have happened in any order.
     round: u64,
@@ -97,7 +106,7 @@ impl Model {
     }
 
     pub fn message(&self, number: u64) -> Option<&Message> {
-        self.messages.get(&number).map(|(message, _)| message)
+        self.messages.get(&number).map(|sent| &sent.message)
     }
 
     pub fn queue(&self, id: &QueueId) -> Option<&Queue> {

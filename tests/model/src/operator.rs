@@ -143,7 +143,7 @@ impl Model {
         self.promises.values_mut().for_each(|promises| promises.retain(|promise| promise.topic != name));
         for number in topic.queues.values().flat_map(|queue| &queue.entries).filter_map(|entry| entry.number)
         {
-            self.messages.entry(number).and_modify(|(_, places)| places.retain(|(id, _)| id.topic != name));
+            self.messages.entry(number).and_modify(|sent| sent.places.retain(|(id, _)| id.topic != name));
         }
     }
 
@@ -209,7 +209,7 @@ impl Model {
         self.topics.retain(|_, topic| !topic.queues.is_empty());
         self.messages
             .values_mut()
-            .for_each(|(_, places)| places.retain(|(id, _)| id.broker_group != broker_group));
+            .for_each(|sent| sent.places.retain(|(id, _)| id.broker_group != broker_group));
     }
 
     /// Returns to the state of a backup.

@@ -86,7 +86,7 @@ impl Model {
 
     /// Returns whether a message has had this retry, or waits for it. After a reset, two can arrive in either order.
     fn has_retry(&self, number: u64, count: u32) -> bool {
-        let places = self.messages.get(&number).into_iter().flat_map(|(_, places)| places);
+        let places = self.messages.get(&number).into_iter().flat_map(|sent| &sent.places);
         let stored = places.filter_map(|(id, at)| Some(&self.queue(id)?.entries[*at].cause));
         let pending = self.promises.get(&number).into_iter().flatten().map(|promise| &promise.cause);
         stored.chain(pending).any(|cause| *cause == Cause::Retry(count))

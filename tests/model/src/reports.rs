@@ -1,7 +1,7 @@
 //! Compares the model with `consumerProgress` and `explain`.
 
 use crate::topic::Bounds;
-use crate::{Cause, Checked, Fate, Model, Outcome, Place, QueueId, Reason, require, violation};
+use crate::{Checked, Fate, Model, Outcome, Place, QueueId, Reason, require, violation};
 
 const REASONS: [Reason; 3] = [Reason::Retention, Reason::Reset, Reason::Restore];
 
@@ -165,10 +165,8 @@ impl Model {
     /// Returns the message of an entry, if it is retained and has never been in another queue or waited for one.
     pub fn only_copy(&self, (id, offset): &Place) -> Option<u64> {
         let queue = self.queue(id).filter(|queue| queue.min <= *offset)?;
-        // Deleting a topic forgets the places of its messages.
-        let entry = queue.entries.get(*offset).filter(|entry| !matches!(entry.cause, Cause::Redrive(_)))?;
-        let number = entry.number?;
-        (self.messages[&number].1.len() == 1 && !self.promises.contains_key(&number)).then_some(number)
+        let number = queue.entries.get(*offset)?.number?;
+        (self.messages[&number].copies == 1 && !self.promises.contains_key(&number)).then_some(number)
     }
 
     /// Checks the state and the skip reason that `explain` gives for an [only copy](Self::only_copy).

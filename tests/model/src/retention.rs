@@ -131,7 +131,7 @@ impl Model {
         let entries = queues.flat_map(|(_, queue)| &queue.entries[queue.min..]);
         let pointers = entries.filter(|entry| entry.cause != Cause::Send && entry.log_offset >= offset);
         let numbers = pending.map(|(number, _)| *number).chain(pointers.filter_map(|entry| entry.number));
-        numbers.map(|number| self.messages[&number].0.bytes + RECORD_OVERHEAD).sum()
+        numbers.map(|number| self.messages[&number].message.bytes + RECORD_OVERHEAD).sum()
     }
 
     /// Fails while a log on a nearly full disk keeps much more than the part from the oldest needed entry on. Returns the topic of that entry if it keeps
