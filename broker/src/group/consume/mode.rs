@@ -84,7 +84,7 @@ impl ConsumeService {
         self.modes.admit(resolved.key(), mode, Instant::now(), may_begin).ok_or_else(|| {
             let (active, rejected, condition) = match mode {
                 Mode::Pop => ("pull", "POP", ""),
-                Mode::Pull => ("POP", "pull", " and its deliveries are acknowledged or have expired"),
+                Mode::Pull => ("POP", "pull", " if no delivery is still awaiting its acknowledgement"),
             };
             let Subscription { group, topic, .. } = subscription;
             let text = format!(

@@ -349,6 +349,7 @@ async fn group_moves_from_pop_to_pull_but_never_uses_both() {
         let rejected = client.call(request).await.expect("a response");
         assert_eq!(rejected.code, response::NO_PERMISSION);
         assert!(rejected.remark.contains("in POP mode"), "{}", rejected.remark);
+        assert!(rejected.remark.contains("awaiting its acknowledgement"), "{}", rejected.remark);
     }
     assert_eq!(offset(client, query("g")).await, 1);
     wait_until("the gRPC consumers are idle", async || {
