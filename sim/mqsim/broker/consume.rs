@@ -239,8 +239,7 @@ impl Run {
     pub(super) async fn change_style(&mut self) -> Outcome {
         let (consumer, style) =
             (self.any_consumer(), self.dice.pick([Style::Simple, Style::Pop, Style::Push]));
-        let GroupPlan { name, style: old, is_ordered, from_first, .. } =
-            self.consumers[consumer].plan.clone();
+        let GroupPlan { name, style: old, is_ordered, .. } = self.consumers[consumer].plan.clone();
         // gRPC consumers do not read the retry topic.
         let leaves_retries = style == Style::Simple && self.model.topics.contains_key(&retry_topic(&name));
         if is_ordered || old == Style::LitePull || old == style || leaves_retries {
@@ -248,13 +247,20 @@ impl Run {
         }
         note(&format!("{name} to {style:?}"));
         self.stop_consumer(consumer, true).await?;
+        self.begin_style(consumer, style).await?;
+        Ok(Some(String::new()))
+    }
+
+    /// Waits for the end of a group's previous consume mode, and continues in the given style.
+    pub(super) async fn begin_style(&mut self, consumer: usize, style: Style) -> Checked {
+        let GroupPlan { name, from_first, .. } = self.consumers[consumer].plan.clone();
         // The old mode ends 10 s after its last request, and once its deliveries have expired.
         self.skip_to(self.model.last_wait(&name)).await?;
         tokio::time::sleep(Duration::from_secs(11)).await;
         self.audit(true).await?;
         self.consumers[consumer].plan.style = style;
         self.model.restyled(&name, style == Style::Simple || from_first);
-        Ok(Some(String::new()))
+        Ok(())
     }
 
     /// Runs a broadcasting pull consumer for a while, which must subscribe to nothing.

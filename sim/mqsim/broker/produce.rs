@@ -215,6 +215,18 @@ impl Run {
     }
 
     pub(super) async fn send_many(&mut self, topic: &'static TopicPlan, count: u64, bytes: u64) -> Outcome {
+        let describe =
+            |sent| if sent < count { format!("the disk is full after {sent}") } else { String::new() };
+        Ok(self.send_until_full(topic, count, bytes).await?.map(describe))
+    }
+
+    /// Returns how many messages were sent before the disk was full, or `None` if the topic is not writable.
+    pub(super) async fn send_until_full(
+        &mut self,
+        topic: &'static TopicPlan,
+        count: u64,
+        bytes: u64,
+    ) -> Checked<Option<u64>> {
         let copies = self.copies.iter().filter(|((name, _), info)| name == topic.name && info.is_writable());
         let Some(((_, broker_group), info)) = self.dice.choose(copies) else { return Ok(None) };
         let queues = if info.write_queues == 0 { info.queues } else { info.write_queues };
@@ -237,14 +249,14 @@ impl Run {
         let window = if topic.kind == MessageType::Fifo { 1 } else { (WINDOW.1 / bytes).min(WINDOW.0) };
         for first in (0..count).step_by(window as usize) {
             if !self.send_window(&batch, window.min(count - first)).await? {
-                return Ok(Some(format!("the disk is full after {first}")));
+                return Ok(Some(first));
             }
             if window > 1 || first % 16 == 15 {
                 self.observe().await?;
             }
             tokio::time::sleep(Duration::from_millis(window * bytes / BYTES_PER_MS)).await;
         }
-        Ok(Some(String::new()))
+        Ok(Some(count))
     }
 
     /// Sends messages at the same time, and retries them as the official clients do. Returns false if the disk is full.
@@ -318,8 +330,10 @@ impl Run {
         let (mut left, mut taken) = (count, Vec::new());
         for pending in self.dice.shuffled(std::mem::take(&mut self.producer.pending)) {
             // A retired broker group has no leader to respond.
-            let is_gone = self.broker_groups.iter().all(|name| *name != pending.broker_group());
-            if pending.topic.kind == kind && left > 0 && !is_gone {
+            if pending.topic.kind == kind
+                && left > 0
+                && self.broker_groups.contains(&&*pending.broker_group())
+            {
                 left -= 1;
                 taken.push(pending);
             } else {

@@ -9,7 +9,7 @@ use mq_protocol::cluster::{BackupGroup, BackupManifest};
 use mq_store::OsFileSystem;
 use mq_store::fs::{OpenMode, write_file};
 
-use super::plan::{GroupPlan, Layout, Style};
+use super::plan::{Layout, Style};
 use super::produce::Producer;
 use super::servers::Server;
 use super::space::Rules;
@@ -187,11 +187,10 @@ impl Run {
             consumer.outdate(|_| true);
         }
         for (consumer, style) in moment.styles.iter().enumerate() {
-            let GroupPlan { name, style: current, from_first, .. } = self.consumers[consumer].plan.clone();
+            let current = self.consumers[consumer].plan.style;
             if current != *style {
                 // The deliveries of the former kind of consumer are back, and must expire first.
-                self.skip_to(self.model.last_wait(&name)).await?;
-                self.model.restyled(&name, current == Style::Simple || from_first);
+                self.begin_style(consumer, current).await?;
             }
         }
         Ok(Some(String::new()))

@@ -1,13 +1,13 @@
 //! Reads stored state back: every retained entry, the servers' checkpoints, and what is left once all is deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mq_client::admin::Scope;
+use mq_client::admin::{BrokerGroupEntry, KvListing, Scope};
 use mq_model::{Checked, Exception, QueueId, require, violation};
-use mq_protocol::cluster::ListDeadLettersRequest;
+use mq_protocol::cluster::{ListDeadLettersRequest, TopicRoute};
 use mq_protocol::v2;
 use mq_store::FileSystem as _;
 use mq_store::fs::CrashingFs;
@@ -63,6 +63,29 @@ fn files(fs: &CrashingFs, path: PathBuf) -> Vec<PathBuf> {
             names.into_iter().flat_map(|name| files(fs, path.join(name))).chain([path.clone()]).collect()
         }
         Err(_) => vec![path],
+    }
+}
+
+struct NameServerState {
+    routes: Vec<TopicRoute>,
+    groups: Vec<BrokerGroupEntry>,
+    keys: KvListing,
+}
+
+impl NameServerState {
+    fn lost_groups(&self) -> impl Iterator<Item = String> {
+        let copies = self.routes.iter().flat_map(|route| &route.groups);
+        copies.filter(|copy| copy.lost).map(|copy| copy.broker_group.clone())
+    }
+
+    /// Leaves out which groups are lost, and the leaders of those in `lost`, which a route can omit.
+    fn describe(mut self, lost: &BTreeSet<String>) -> String {
+        self.groups.iter_mut().for_each(|group| group.lost = false);
+        let copies = self.routes.iter_mut().flat_map(|route| &mut route.groups);
+        for copy in copies.filter(|copy| lost.contains(&copy.broker_group)) {
+            (copy.lost, copy.leader_client_address) = Default::default();
+        }
+        format!("{:?} {:?} {:?}", self.routes, self.groups, self.keys)
     }
 }
 
@@ -191,35 +214,33 @@ impl Run {
         tokio::time::sleep(Duration::from_millis(500)).await;
         self.cluster.brokers.iter().for_each(|broker| broker.set_paused(true));
         tokio::time::sleep(Duration::from_millis(50)).await;
-        let before = self.describe_name_servers().await?;
+        let before = self.read_name_servers().await?;
         futures::future::join_all(self.cluster.name_servers.iter().map(|server| server.stop())).await;
         self.cluster.name_servers.iter().for_each(|server| server.start());
         self.faults.is_disturbed = true;
-        let after = self.describe_name_servers().await?;
+        let after = self.read_name_servers().await?;
+        // A paused broker group can time out at any moment.
+        let lost = BTreeSet::from_iter(before.lost_groups().chain(after.lost_groups()));
+        let (before, after) = (before.describe(&lost), after.describe(&lost));
         require!(Balance, before == after, "a name server had {before}, but its checkpoint has {after}");
         self.cluster.brokers.iter().for_each(|broker| broker.set_paused(false));
         self.recovered().await
     }
 
-    async fn describe_name_servers(&mut self) -> Checked<String> {
+    async fn read_name_servers(&mut self) -> Checked<NameServerState> {
         let retired =
             Vec::from_iter(self.plan.broker_groups.iter().filter(|name| !self.broker_groups.contains(name)));
-        let describe = async |admin: &mq_client::admin::Admin| {
-            let (mut routes, mut groups, mut keys) =
+        let read = async |admin: &mq_client::admin::Admin| {
+            let (routes, groups, mut keys) =
                 (admin.topic_routes().await?, admin.broker_groups().await?, admin.list_kv("").await?);
-            // A paused broker group can time out at any moment, and a route then omits its leader.
-            groups.iter_mut().for_each(|group| group.lost = false);
-            for copy in routes.iter_mut().flat_map(|route| &mut route.groups) {
-                (copy.lost, copy.leader_client_address) = Default::default();
-            }
             if !retired.is_empty() {
                 // The name servers delete its keys in the background.
                 keys.entries.retain(|entry| !retired.iter().any(|name| entry.key.contains(**name)));
                 keys.revision = 0;
             }
-            Ok(format!("{routes:?} {groups:?} {keys:?}"))
+            Ok(NameServerState { routes, groups, keys })
         };
-        self.must("read the name servers", describe).await
+        self.must("read the name servers", read).await
     }
 
     async fn describe_brokers(&mut self) -> Checked<Vec<String>> {
@@ -300,10 +321,8 @@ impl Run {
             self.observe().await?;
             // A disk that was full can reject sends until the next measurement.
             let (count, patience) = (3 * self.plan.segment_size / 8_000, Patience::new());
-            while let Some(rejection) =
-                self.send_many(&FILLER, count, 8_000).await?.filter(|text| !text.is_empty())
-            {
-                patience.wait(violation!(Rejections, "the disks were freed, but {rejection}")).await?;
+            while self.send_until_full(&FILLER, count, 8_000).await?.is_some_and(|sent| sent < count) {
+                patience.wait(violation!(Rejections, "the disks were freed, but reject sends")).await?;
             }
             self.delete_topic(FILLER.name).await?;
         }
