@@ -182,8 +182,10 @@ impl Run {
             return Ok(None);
         };
         let (time, mut redriven) = (servers::now(), Vec::new());
+        // Dead letters go to the first queue, also after `updateTopic` has added more.
+        let first_queues = letters.queues.iter().filter(|(id, _)| id.number == 0);
         for (id, end) in
-            Vec::from_iter(letters.queues.iter().map(|(id, queue)| (id.clone(), queue.entries.len() as u64)))
+            Vec::from_iter(first_queues.map(|(id, queue)| (id.clone(), queue.entries.len() as u64)))
         {
             let (group, consumer_group, mut next) = (id.broker_group.to_owned(), name.clone(), Some(0));
             let list = ListDeadLettersRequest {
