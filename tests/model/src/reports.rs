@@ -177,17 +177,16 @@ impl Model {
         let is_waiting = matches!(state, "WAITING" | "NO_CONSUMER" | "BLOCKED");
         let is_hidden = matches!(state, "IN_FLIGHT" | "WAITING_FOR_RETRY");
         let is_passed = matches!(state, "ACKNOWLEDGED_OR_SKIPPED" | "BEFORE_START");
+        let is_dead = state == "DEAD_LETTERED" && self.exhausted_at(name, place).is_some();
         let agrees = match slot.fate {
             _ if state == "FILTERED_OUT" => !entry.is_for(&place.0.topic, (name, &self.groups[name])),
             Fate::Owed if !entry.is_for(&place.0.topic, (name, &self.groups[name])) => {
                 is_waiting || is_passed
             }
-            Fate::Owed => is_waiting || (is_hidden && topic.balances[name].lost > 0),
+            Fate::Owed => is_waiting || is_dead || (is_hidden && topic.balances[name].lost > 0),
             Fate::Pulled | Fate::Sought => is_waiting,
             Fate::InFlight(lease) => {
-                let is_over =
-                    is_waiting || (state == "DEAD_LETTERED" && self.exhausted_at(name, place).is_some());
-                is_hidden || (is_over && lease.earliest <= self.now + crate::CLOCK_TOLERANCE)
+                is_hidden || ((is_waiting || is_dead) && lease.earliest <= self.now + crate::CLOCK_TOLERANCE)
             }
             Fate::Optional | Fate::Committed { .. } => is_waiting || is_hidden || is_passed,
             Fate::Settled(Outcome::Skipped(_)) => is_passed && reason == "reset",
