@@ -185,7 +185,8 @@ impl ConsumeService {
         if !is_pulled && follows_unread && !is_push && cursor.moved == Some(Moved::ByRecovery) {
             pulls.stale_position = Some(offset);
         }
-        is_pulled && pulls.stale_position != Some(offset)
+        // A push consumer discards its old position, but looks like a pull consumer if it is redirected before its heartbeat.
+        is_pulled && (is_push || pulls.stale_position != Some(offset))
     }
 
     /// Moves the cursor towards the offset of a lite pull consumer's request, up to the first message that it gets.

@@ -658,6 +658,21 @@ async fn a_position_in_a_deleted_topic_skips_nothing_in_its_successor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_push_consumer_that_is_redirected_before_its_heartbeat_can_commit_its_former_offset() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    delete_copy(&configs[0], "").await;
+    create_copy(&configs[0], "").await;
+    produce(client, &["a"; 2]).await;
+    let pull_from = |offset| pull("g", "t", 0, offset, 0).with("sysFlag", 1).with("commitOffset", offset);
+    assert_eq!(outcome(client, pull_from(2)).await, (response::PULL_OFFSET_MOVED, 0));
+    ok(client, heartbeat("push-1", "CLUSTERING", ALL)).await;
+    assert_eq!(outcome(client, pull_from(0)).await, (response::SUCCESS, 2));
+    assert_eq!(commit_one_way(client, 2).await, 2);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_reset_does_not_subscribe() {
     let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
     let config = &mut support::two_groups(dir.path());
