@@ -24,7 +24,7 @@ use crate::model::{
     BrokerError, ClientType, Delivery, Error, ErrorCode, FilterExpression, Forwarding, Holder,
     InvalidRequest, PopRequest, PullRequest, PullResponse, RequestContext, Resource, Result, Share,
 };
-use crate::state::Topic;
+use crate::state::{StateView, Topic};
 
 /// The request timeout of a client whose settings are unknown.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -161,8 +161,13 @@ impl BrokerService {
             let (mut poll, group) =
                 (self.poll(cx, &request.filter, 1, request.poll_ms)?, request.group.clone());
             let (slot, stopping) = (self.take_slot(&group, &mut poll), self.tasks.token());
+            let is_probe = request.poll_ms == Some(0);
             let request = PopRequest { poll_ms: poll.remaining_ms(), ..request };
-            match stopping.run_until_cancelled(self.watch(cx, request)).await.unwrap_or(Ok(false))? {
+            match stopping
+                .run_until_cancelled(self.watch(cx, request, is_probe))
+                .await
+                .unwrap_or(Ok(false))?
+            {
                 false if slot.is_missing => Err(self.no_waiting_slot(&group.name).into()),
                 has_messages => Ok(has_messages),
             }
@@ -171,15 +176,23 @@ impl BrokerService {
     }
 
     /// Returns whether the named broker group has messages for the request, waiting for the polling timeout if not.
-    async fn watch(&self, cx: &RequestContext, request: PopRequest) -> Result<bool> {
+    ///
+    /// Only a probe subscribes. A watch outlives its receive, and could be retried after the consumer group was deleted or has
+    /// unsubscribed. Without a subscription it returns true, so that a receive that is still running subscribes by its take.
+    async fn watch(&self, cx: &RequestContext, request: PopRequest, is_probe: bool) -> Result<bool> {
         let (poll, watch) = (&self.poll(cx, &request.filter, 1, request.poll_ms)?, Watch(request));
         let request = &watch.0;
         let target =
             self.cluster.topic_target(&poll.cx, &request.topic, request.broker_group.as_deref()).await?;
         let result = self.cluster.on_leader(&poll.cx, &target, &watch, |broker, term| async move {
             // The topic was here when the watch began. It must not be created again after a deletion.
-            broker.require_topic(lookup(&request.topic, false, term, self.commit_by(&poll.cx))).await?;
-            self.subscribe_consumer(&poll.cx, broker, &request.group, &request.topic, term).await?;
+            let topic =
+                broker.require_topic(lookup(&request.topic, false, term, self.commit_by(&poll.cx))).await?;
+            if is_probe {
+                self.subscribe_consumer(&poll.cx, broker, &request.group, &request.topic, term).await?;
+            } else if !is_subscribed(&broker.open()?.view, &request.group, &topic) {
+                return Ok(true);
+            }
             let consumer = &broker.open()?.consumer;
             let _admission = consumer.admit(subscription(&request.group, &request.topic), Mode::Pop)?;
             let quota = self.consumer_quota(broker, &request.group);
@@ -354,6 +367,12 @@ impl BrokerService {
 struct Slot {
     _share: Option<Share>,
     is_missing: bool,
+}
+
+fn is_subscribed(view: &StateView, group: &Resource, topic: &Topic) -> bool {
+    view.group(&group.namespace, &group.name).is_some_and(|group| {
+        !view.records_subscriptions() || view.subscription(&group, topic).is_some_and(|state| !state.ended)
+    })
 }
 
 fn check_attempt_id(id: &str) -> Result<(), InvalidRequest> {

@@ -6,11 +6,15 @@ use std::time::{Duration, Instant};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, future};
 use mq_broker::{Broker, Config};
-use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest};
+use mq_protocol::cluster::subscription_admin_client::SubscriptionAdminClient;
+use mq_protocol::cluster::{
+    DeleteSubscriptionGroupRequest, DeleteTopicRequest, EndSubscriptionRequest, ExchangeSubscriptionsRequest,
+    PutTopicRequest,
+};
 use mq_protocol::forward::forward_request::Operation;
 use mq_protocol::forward::forwarding_client::ForwardingClient;
 use mq_protocol::forward::forwarding_server::{Forwarding, ForwardingServer};
-use mq_protocol::forward::{ForwardRequest, ForwardResponse};
+use mq_protocol::forward::{ForwardRequest, ForwardResponse, PopRequest, Resource};
 use mq_protocol::v2;
 use mq_timing::DEADLINE;
 use tonic::{Request, Response, Status};
@@ -237,6 +241,49 @@ async fn brokers_that_cannot_watch_are_polled() {
     assert_eq!(client.receive(naming("broker-a", 1_000)).await.0, 40_401);
     let scans = brokers[1].groups().only().expect("one group").open().expect("open").consumer.scans();
     assert!(u128::from(scans) < 30 + started.elapsed().as_millis() / 100, "{scans} polls");
+    stop(brokers).await;
+}
+
+/// The entry node retries the watches of a finished receive after a failover.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_watch_revives_no_deleted_group_or_ended_subscription() {
+    let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+    let configs = separate_groups(dir.path(), 1);
+    let (config, brokers) = (&configs[0], start_with_topic(&configs).await);
+    let query = async |poll_ms| {
+        let resource = |name: &str| Resource { name: name.into(), ..Default::default() };
+        let (group, topic, poll_ms) = (resource("g"), resource(TOPIC), Some(poll_ms));
+        let watch = PopRequest { group, topic, poll_ms, watch: true, ..Default::default() };
+        let request = ForwardRequest { operation: Some(Operation::Pop(watch)) };
+        let response = ForwardingClient::new(channel(&config.api_listen)).forward(request).await;
+        let response = response.expect("a stream").into_inner().message().await.expect("a response");
+        response.and_then(|response| response.flag)
+    };
+    let subscriptions = async || {
+        let mut client = SubscriptionAdminClient::new(channel(&config.api_listen));
+        let listed = client.exchange_subscriptions(ExchangeSubscriptionsRequest::default()).await;
+        let listed = listed.expect("a response").into_inner().subscriptions;
+        listed.iter().filter(|found| found.state.is_some_and(|state| !state.ended)).count()
+    };
+    assert_eq!((query(0).await, subscriptions().await), (Some(false), 1), "a probe subscribes");
+    assert_eq!(query(50).await, Some(false));
+
+    let end =
+        EndSubscriptionRequest { consumer_group: "g".into(), topic: TOPIC.into(), ..Default::default() };
+    SubscriptionAdminClient::new(channel(&config.api_listen))
+        .end_subscription(end)
+        .await
+        .expect("a response");
+    assert_eq!(subscriptions().await, 0);
+    assert_eq!((query(50).await, subscriptions().await), (Some(true), 0));
+
+    let delete = DeleteSubscriptionGroupRequest { name: "g".into(), ..Default::default() };
+    assert_eq!(
+        admin(config).delete_subscription_group(delete).await.expect("a response").into_inner().code,
+        OK
+    );
+    assert_eq!(query(50).await, Some(true));
+    assert!(brokers[0].groups().only().expect("one group").subscription_group("", "g").is_none());
     stop(brokers).await;
 }
 

@@ -176,10 +176,12 @@ impl BrokerService {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
-            let result = service.watch(&cx, request).await.map_err(|error| match error.outcome {
-                // A query takes nothing, so its outcome is never unknown.
-                Outcome::Unknown => BrokerError::NotLeader { leader: None }.into(),
-                _ => error,
+            let result = service.watch(&cx, request, query == Query::Probe).await.map_err(|error| {
+                match error.outcome {
+                    // A query takes nothing, so its outcome is never unknown.
+                    Outcome::Unknown => BrokerError::NotLeader { leader: None }.into(),
+                    _ => error,
+                }
             });
             if query != Query::Probe && !matches!(result, Ok(true)) {
                 tokio::time::sleep_until((started + WATCH_DURATION_MIN).into()).await;
