@@ -18,7 +18,7 @@ use super::plan::Large;
 use super::pull::{FLAG_SUBSCRIPTION, FLAG_SUSPEND};
 use super::topics::delete_topic;
 use super::wire::{frame, heartbeat};
-use super::{Outcome, Run, note, usage};
+use super::{Outcome, Run, note, servers, usage};
 use crate::random::up_to;
 
 const CROWD: &str = "crowd";
@@ -258,8 +258,8 @@ impl Run {
         }
         self.wire.disconnect_all();
         self.fill_to(0).await?;
-        let mut ends = Vec::new();
-        while ends.len() < 5 {
+        let (mut ends, mut rounds) = (Vec::new(), 5);
+        while ends.len() < rounds {
             tokio::time::sleep(Duration::from_secs(20)).await;
             self.audit(true).await?;
             let now = Vec::from_iter(self.retention.logs.iter().map(|log| log.end));
@@ -267,7 +267,25 @@ impl Run {
                 return Ok(Some(String::new()));
             }
             ends.push(now);
+            // Each check that finds no remoting producer is postponed by a log entry, until its transaction expires.
+            if ends.len() == 3 && self.has_open_transactions().await? {
+                self.skip_to(
+                    servers::now() + mq_broker::config::LimitsSection::default().transaction_age_ms_max,
+                )
+                .await?;
+                rounds += 3;
+            }
         }
         Err(violation!(Work, "the logs of an idle cluster keep growing: {ends:?}"))
+    }
+
+    async fn has_open_transactions(&mut self) -> Checked<bool> {
+        for group in self.broker_groups.clone() {
+            let topics = self.must("read the backlog", async |admin| admin.backlog(group).await).await?;
+            if topics.iter().any(|topic| topic.open_transactions > 0) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
