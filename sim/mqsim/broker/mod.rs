@@ -187,21 +187,31 @@ fn note(text: &str) {
 }
 
 /// Paces the attempts at something that must succeed soon.
-struct Patience(Instant);
+struct Patience {
+    began: Instant,
+    progressed: Instant,
+}
 
 impl Patience {
     fn new() -> Self {
-        Self(Instant::now())
+        Self { began: Instant::now(), progressed: Instant::now() }
+    }
+
+    /// Postpones the deadline, without making the attempts more frequent again.
+    fn extend(&mut self) {
+        self.progressed = Instant::now();
     }
 
     /// Waits before the next attempt, or fails with the last one's violation.
     async fn wait(&self, violation: mq_model::Violation) -> Checked {
-        let elapsed = self.0.elapsed();
-        if elapsed > PATIENCE {
+        if self.progressed.elapsed() > PATIENCE {
             return Err(violation);
         }
         tracing::debug!("waiting: {violation}");
-        tokio::time::sleep((elapsed / 2).clamp(Duration::from_millis(20), Duration::from_secs(2))).await;
+        tokio::time::sleep(
+            (self.began.elapsed() / 2).clamp(Duration::from_millis(20), Duration::from_secs(2)),
+        )
+        .await;
         Ok(())
     }
 }

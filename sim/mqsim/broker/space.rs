@@ -207,7 +207,7 @@ impl Run {
         while self.cluster.fullest_percent() > CLEAN_PERCENT && self.cluster.stopped.is_none() {
             let (logs, deletes) = (self.retention.logs.clone(), self.retention.rules.deletes_when_full);
             if std::mem::replace(&mut starts, Vec::from_iter(logs.iter().map(|log| log.start))) != starts {
-                patience = Patience::new();
+                patience.extend();
             }
             let violation = match logs
                 .iter()
@@ -270,7 +270,7 @@ impl Run {
             self.audit(true).await?;
             let Retention { logs, history, .. } = &self.retention;
             if std::mem::replace(&mut starts, Vec::from_iter(logs.iter().map(|log| log.start))) != starts {
-                patience = Patience::new();
+                patience.extend();
             }
             let check = |log: &Log| {
                 let old = history
