@@ -14,7 +14,7 @@ use mq_protocol::cluster::{
 use mq_protocol::forward::forward_request::Operation;
 use mq_protocol::forward::forwarding_client::ForwardingClient;
 use mq_protocol::forward::forwarding_server::{Forwarding, ForwardingServer};
-use mq_protocol::forward::{ForwardRequest, ForwardResponse, PopRequest, Resource};
+use mq_protocol::forward::{FilterExpression, ForwardRequest, ForwardResponse, PopRequest, Resource};
 use mq_protocol::v2;
 use mq_timing::DEADLINE;
 use tonic::{Request, Response, Status};
@@ -253,11 +253,14 @@ async fn a_late_watch_revives_no_deleted_group_or_ended_subscription() {
     let query = async |poll_ms| {
         let resource = |name: &str| Resource { name: name.into(), ..Default::default() };
         let (group, topic, poll_ms) = (resource("g"), resource(TOPIC), Some(poll_ms));
-        let watch = PopRequest { group, topic, poll_ms, watch: true, ..Default::default() };
-        let request = ForwardRequest { operation: Some(Operation::Pop(watch)) };
+        let filter = FilterExpression { expression: "*".into(), sql: false };
+        let watch = PopRequest { group, topic, filter, poll_ms, watch: true, ..Default::default() };
+        let request = consumer(config).request(ForwardRequest { operation: Some(Operation::Pop(watch)) });
         let response = ForwardingClient::new(channel(&config.api_listen)).forward(request).await;
         let response = response.expect("a stream").into_inner().message().await.expect("a response");
-        response.and_then(|response| response.flag)
+        let ForwardResponse { failure, flag, .. } = response.expect("a first message");
+        assert_eq!(failure, None);
+        flag
     };
     let subscriptions = async || {
         let mut client = SubscriptionAdminClient::new(channel(&config.api_listen));
