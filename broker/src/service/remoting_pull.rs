@@ -280,9 +280,7 @@ impl BrokerService {
             }
         }
         if let Some(next_offset) = consumer.pass_fence(key, pull.offset, term, deadline).await? {
-            if !attempt.is_push {
-                consumer.record_redirection(key, pull.offset);
-            }
+            attempt.record_redirection(key);
             let range = open.view.queue_range(key.queue);
             return Ok(Break(Pulled { status: PullStatus::Moved, range, ..Pulled::nothing(next_offset) }));
         }
@@ -417,6 +415,13 @@ impl<'a> Attempt<'a> {
         self.open.consumer.record_pull(key, self.pull.offset..end, independent.as_deref());
     }
 
+    /// Records the position of a pull consumer. Before its heartbeat, a push consumer differs in that it sends no expression.
+    fn record_redirection(&self, key: ProgressKey) {
+        if !self.is_push && (self.pull.lite || self.pull.expression.is_some()) {
+            self.open.consumer.record_redirection(key, self.pull.offset);
+        }
+    }
+
     /// Passes the messages before a lite pull that its consumer never gets.
     async fn pass_excluded(&self, read: QueueRead<'_>) {
         let is_new =
@@ -516,9 +521,7 @@ impl<'a> Attempt<'a> {
         let restart = consumer.cursor(key).map_or(min, |cursor| cursor.offset);
         let correction = if is_reused { Correction::stale(restart) } else { Correction::current(restart) };
         self.pull.source.fence(consumer, correction, deadline).await?;
-        if !self.is_push {
-            consumer.record_redirection(key, self.pull.offset);
-        }
+        self.record_redirection(key);
         Ok(restart)
     }
 

@@ -43,6 +43,8 @@ struct Pulls {
     /// Where a pull consumer was before a recovery or the topic's recreation. It prefetches past that offset, and commits it until
     /// the application polls.
     stale_position: Option<u64>,
+    /// A pull has shown that position. A commit alone may be that of a push consumer before its heartbeat.
+    is_stale_confirmed: bool,
     /// The cursor's end when a consumer last went back. Until that moves, it gets the popped messages too.
     replayed_end: Option<u64>,
     /// A message that a lite pull consumer is known to get, so that no search need start there.
@@ -61,6 +63,7 @@ impl Pulls {
             span: offset..=offset,
             unread,
             stale_position: None,
+            is_stale_confirmed: false,
             replayed_end: None,
             wanted: None,
             count: 0,
@@ -167,7 +170,10 @@ impl ConsumeService {
     /// Records the position of a pull consumer that a fence has redirected.
     pub(crate) fn record_redirection(&self, key: ProgressKey, offset: u64) {
         if let Some(cursor) = self.cursor(key).filter(Cursor::is_fenced_by_recovery) {
-            self.pulled().entry(key, cursor).stale_position.get_or_insert(offset);
+            let mut table = self.pulled();
+            let pulls = table.entry(key, cursor);
+            pulls.stale_position.get_or_insert(offset);
+            pulls.is_stale_confirmed = true;
         }
     }
 
@@ -185,8 +191,8 @@ impl ConsumeService {
         if !is_pulled && follows_unread && !is_push && cursor.moved == Some(Moved::ByRecovery) {
             pulls.stale_position = Some(offset);
         }
-        // A push consumer discards its old position, but looks like a pull consumer if it is redirected before its heartbeat.
-        is_pulled && (is_push || pulls.stale_position != Some(offset))
+        let is_stale = pulls.stale_position == Some(offset) && (pulls.is_stale_confirmed || !is_push);
+        is_pulled && !is_stale
     }
 
     /// Moves the cursor towards the offset of a lite pull consumer's request, up to the first message that it gets.

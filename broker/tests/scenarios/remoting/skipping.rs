@@ -673,6 +673,20 @@ async fn a_push_consumer_that_is_redirected_before_its_heartbeat_can_commit_its_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lite_pull_consumer_cannot_commit_its_former_offset_beside_a_push_consumer() {
+    let (_env, configs, brokers) = started(1).await;
+    let (push, lite) = (&mut connect(&configs[0]).await, &mut connect(&configs[0]).await);
+    delete_copy(&configs[0], "").await;
+    create_copy(&configs[0], "").await;
+    ok(push, heartbeat("push-1", "CLUSTERING", ALL)).await;
+    produce(lite, &["a"; 3]).await;
+    assert_eq!(outcome(lite, lite_pull(2, 32)).await, (response::PULL_OFFSET_MOVED, 0));
+    assert_eq!(outcome(lite, lite_pull(0, 32)).await, (response::SUCCESS, 3));
+    assert_eq!(commit_one_way(lite, 2).await, 0);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_reset_does_not_subscribe() {
     let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
     let config = &mut support::two_groups(dir.path());
