@@ -6,7 +6,7 @@ use mq_client::admin::{Admin, AdminError, Scope};
 use mq_model::{Checked, Group, Place, QueueId, dead_letter_topic, require, retry_topic, violation};
 use mq_protocol::cluster::reset_offset_request::To;
 use mq_protocol::cluster::{
-    DeleteSubscriptionGroupRequest, EndSubscriptionRequest, ListDeadLettersRequest,
+    DeadLetterInfo, DeleteSubscriptionGroupRequest, EndSubscriptionRequest, ListDeadLettersRequest,
     PutSubscriptionGroupRequest, RedriveDeadLettersRequest, ResetOffsetRequest, redrive_result,
 };
 
@@ -188,13 +188,6 @@ impl Run {
             Vec::from_iter(first_queues.map(|(id, queue)| (id.clone(), queue.entries.len() as u64)))
         {
             let (group, consumer_group, mut next) = (id.broker_group.to_owned(), name.clone(), Some(0));
-            let list = ListDeadLettersRequest {
-                group: group.clone(),
-                consumer_group: consumer_group.clone(),
-                with_redriven: true,
-                max: 1_000,
-                ..Default::default()
-            };
             let all = RedriveDeadLettersRequest {
                 group,
                 consumer_group,
@@ -222,21 +215,9 @@ impl Run {
                 next = page.next;
             }
             // A repeated request does not report what the first has done.
-            next = self.faults.is_disturbed.then_some(0);
-            while let Some(from) = next {
-                let page = self
-                    .operate(async |admin| {
-                        admin.list_dead_letters(ListDeadLettersRequest { from, ..list.clone() }).await
-                    })
-                    .await?
-                    .unwrap_or_default();
-                redriven.extend(
-                    page.letters
-                        .into_iter()
-                        .filter(|letter| letter.redriven)
-                        .map(|letter| (id.clone(), letter)),
-                );
-                next = page.next;
+            if self.faults.is_disturbed {
+                let letters = self.list_redriven(id.broker_group, &name).await?;
+                redriven.extend(letters.into_iter().map(|letter| (id.clone(), letter)));
             }
         }
         for (id, letter) in &redriven {
@@ -245,5 +226,26 @@ impl Run {
         // An entry does not say for which group it is.
         self.observe().await?;
         Ok(Some(redriven.len()))
+    }
+
+    async fn list_redriven(&mut self, broker_group: &str, name: &str) -> Checked<Vec<DeadLetterInfo>> {
+        let list = ListDeadLettersRequest {
+            group: broker_group.to_owned(),
+            consumer_group: name.to_owned(),
+            with_redriven: true,
+            max: 1_000,
+            ..Default::default()
+        };
+        let (mut letters, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            let request = ListDeadLettersRequest { from, ..list.clone() };
+            let page = self
+                .operate(async |admin| admin.list_dead_letters(request.clone()).await)
+                .await?
+                .unwrap_or_default();
+            letters.extend(page.letters.into_iter().filter(|letter| letter.redriven));
+            next = page.next;
+        }
+        Ok(letters)
     }
 }
