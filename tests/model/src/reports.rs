@@ -183,12 +183,14 @@ impl Model {
             Fate::Owed if !entry.is_for(&place.0.topic, (name, &self.groups[name])) => {
                 is_waiting || is_passed
             }
-            Fate::Owed => is_waiting || is_dead || (is_hidden && topic.balances[name].lost > 0),
-            Fate::Pulled | Fate::Sought => is_waiting,
+            // A group that pulls keeps the expired deliveries of its former consumers.
+            Fate::Owed | Fate::Pulled | Fate::Sought => {
+                is_waiting || is_dead || (is_hidden && topic.balances[name].lost > 0)
+            }
             Fate::InFlight(lease) => {
                 is_hidden || ((is_waiting || is_dead) && lease.earliest <= self.now + crate::CLOCK_TOLERANCE)
             }
-            Fate::Optional | Fate::Committed { .. } => is_waiting || is_hidden || is_passed,
+            Fate::Optional | Fate::Committed { .. } => is_waiting || is_hidden || is_dead || is_passed,
             Fate::Settled(Outcome::Skipped(_)) => is_passed && reason == "reset",
             Fate::Settled(Outcome::DeadLettered) => state == "DEAD_LETTERED" || is_passed,
             Fate::Settled(_) => is_passed,
