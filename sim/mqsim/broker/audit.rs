@@ -13,11 +13,16 @@ use super::{Patience, Run, servers, verify_body};
 impl Run {
     /// Waits until the reports agree with the model. A patient audit also waits for all that is due.
     pub(super) async fn audit(&mut self, is_patient: bool) -> Checked {
+        self.audited_reports(is_patient).await.map(drop)
+    }
+
+    /// Like [`Self::audit`], and returns the reports that agree with the model.
+    pub(super) async fn audited_reports(&mut self, is_patient: bool) -> Checked<Vec<TopicReport>> {
         self.recovered().await?;
         let was_suspended = std::mem::replace(&mut self.faults.is_suspended, true);
         let (mut patience, due) = (Patience::new(), if is_patient { servers::now() } else { 0 });
         self.observe().await?;
-        loop {
+        let reports = loop {
             let (changes, mut reports) = (self.changes, self.progress().await?);
             self.observe().await?;
             reports.retain(|report| !self.is_only_announced(report));
@@ -27,18 +32,18 @@ impl Run {
                 continue;
             }
             match self.model().check_arrivals(due).and_then(|()| self.model.reported(&reports)) {
-                Ok(()) => break,
+                Ok(()) => break reports,
                 Err(violation) => patience.wait(violation).await?,
             }
-        }
+        };
         self.model.next_round();
         self.retention.forget_old_rules();
         (self.faults.is_suspended, self.faults.client_faults) = (was_suspended, 0);
-        Ok(())
+        Ok(reports)
     }
 
     /// Returns whether a report may only reflect a member's heartbeat from before the topic was created.
-    pub(super) fn is_only_announced(&self, TopicReport { group, topic, .. }: &TopicReport) -> bool {
+    fn is_only_announced(&self, TopicReport { group, topic, .. }: &TopicReport) -> bool {
         let announces = |consumer: &Consumer| {
             consumer.plan.name == *group
                 && consumer.plan.style != Style::Simple

@@ -244,10 +244,8 @@ impl Run {
     }
 
     async fn describe_brokers(&mut self) -> Checked<Vec<String>> {
-        let mut reports = self.progress().await?;
-        // A restart ends the membership.
-        reports.retain(|report| !self.is_only_announced(report));
-        let mut parts = vec![format!("{reports:?}")];
+        // The audit waits until a new copy of a topic has the subscriptions of the others.
+        let mut parts = vec![format!("{:?}", self.audited_reports(false).await?)];
         for group in self.broker_groups.clone() {
             let describe = async |admin: &mq_client::admin::Admin| {
                 let mut consumer_groups = admin.subscription_groups(group).await?;
