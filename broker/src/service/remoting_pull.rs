@@ -278,6 +278,9 @@ impl BrokerService {
             if let Some(offset) = attempt.first_commit(key, deadline).await? {
                 consumer.commit_pulled(key, offset, false, term, deadline).await?;
             }
+        } else if consumer.has_subscription(key) {
+            // A restore can have lost the consumer's membership and its cursor.
+            source.correct_start(cx, consumer, pull.offset, attempt.is_push, deadline).await?;
         }
         if let Some(next_offset) = consumer.pass_fence(key, pull.offset, term, deadline).await? {
             attempt.record_redirection(key);

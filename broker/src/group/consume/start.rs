@@ -199,7 +199,7 @@ impl ConsumeService {
     }
 
     /// Returns whether subscriptions are durable and the group has one.
-    fn has_subscription(&self, key: ProgressKey) -> bool {
+    pub(crate) fn has_subscription(&self, key: ProgressKey) -> bool {
         let shared = self.view.shared();
         let deliveries = shared.deliveries.lock();
         deliveries.records_subscriptions() && deliveries.is_subscribed(key.subscription())

@@ -687,6 +687,22 @@ async fn a_lite_pull_consumer_cannot_commit_its_former_offset_beside_a_push_cons
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_subscribed_lite_pull_consumer_is_redirected_from_its_former_offset_before_its_heartbeat() {
+    let (_env, configs, brokers) = started(1).await;
+    let client = &mut connect(&configs[0]).await;
+    delete_copy(&configs[0], "").await;
+    create_copy(&configs[0], "").await;
+    ok(client, lite_heartbeat("CLUSTERING")).await;
+    let unregister = Frame::request(request::UNREGISTER_CLIENT).with("clientID", "lite-1");
+    ok(client, unregister.with("consumerGroup", "g")).await;
+    produce(client, &["a"; 3]).await;
+    assert_eq!(balance(&configs[0], "", "g").await, Some([3, 0, 0]));
+    let returned = &mut connect(&configs[0]).await;
+    assert_eq!(outcome(returned, lite_pull(2, 32)).await, (response::PULL_OFFSET_MOVED, 0));
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_reset_does_not_subscribe() {
     let (_permit, dir) = (support::test_permit().await, tempfile::tempdir().expect("a directory"));
     let config = &mut support::two_groups(dir.path());
