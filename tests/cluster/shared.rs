@@ -29,10 +29,10 @@ async fn subscribe(address: &str) -> Client {
         });
         let body = json!({ "clientID": format!("client-{}", numbers[0]), "consumerDataSet": Value::from_iter(groups) });
         let heartbeat = Frame::request(request::HEART_BEAT).with_json(&body);
-        // A slow machine can miss the broker's deadline.
-        let succeeds = async {
-            while client.call(heartbeat.clone()).await.expect("a response").code != response::SUCCESS {}
-        };
+        // A slow machine can miss the broker's deadline. If only some groups do, the response is a success with a remark.
+        let is_complete = |reply: Frame| reply.code == response::SUCCESS && reply.remark.is_empty();
+        let succeeds =
+            async { while !is_complete(client.call(heartbeat.clone()).await.expect("a response")) {} };
         tokio::time::timeout(TIMEOUT, succeeds).await.expect("a heartbeat succeeds");
     }
     client
