@@ -111,7 +111,7 @@ impl Run {
     }
 
     /// Returns what `consumerProgress` reports.
-    pub(super) async fn progress(&mut self) -> Checked<Vec<TopicReport>> {
+    async fn progress(&mut self) -> Checked<Vec<TopicReport>> {
         let mut reports = Vec::new();
         for broker_group in self.broker_groups.clone() {
             let (request, before) = (

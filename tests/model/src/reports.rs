@@ -178,19 +178,19 @@ impl Model {
         let is_hidden = matches!(state, "IN_FLIGHT" | "WAITING_FOR_RETRY");
         let is_passed = matches!(state, "ACKNOWLEDGED_OR_SKIPPED" | "BEFORE_START");
         let is_dead = state == "DEAD_LETTERED" && self.exhausted_at(name, place).is_some();
+        let has_lost = topic.balances[name].lost > 0;
         let agrees = match slot.fate {
             _ if state == "FILTERED_OUT" => !entry.is_for(&place.0.topic, (name, &self.groups[name])),
             Fate::Owed if !entry.is_for(&place.0.topic, (name, &self.groups[name])) => {
                 is_waiting || is_passed
             }
+            Fate::Owed => is_waiting || is_dead || (is_hidden && has_lost),
             // A group that pulls keeps the expired deliveries of its former consumers.
-            Fate::Owed | Fate::Pulled | Fate::Sought => {
-                is_waiting || is_dead || (is_hidden && topic.balances[name].lost > 0)
-            }
+            Fate::Pulled | Fate::Sought => is_waiting || (state == "WAITING_FOR_RETRY" && has_lost),
             Fate::InFlight(lease) => {
                 is_hidden || ((is_waiting || is_dead) && lease.earliest <= self.now + crate::CLOCK_TOLERANCE)
             }
-            Fate::Optional | Fate::Committed { .. } => is_waiting || is_hidden || is_dead || is_passed,
+            Fate::Optional | Fate::Committed { .. } => is_waiting || is_hidden || is_passed,
             Fate::Settled(Outcome::Skipped(_)) => is_passed && reason == "reset",
             Fate::Settled(Outcome::DeadLettered) => state == "DEAD_LETTERED" || is_passed,
             Fate::Settled(_) => is_passed,
