@@ -190,7 +190,7 @@ impl BrokerService {
                 broker.require_topic(lookup(&request.topic, false, term, self.commit_by(&poll.cx))).await?;
             if is_probe {
                 self.subscribe_consumer(&poll.cx, broker, &request.group, &request.topic, term).await?;
-            } else if !is_subscribed(&broker.open()?.view, &request.group, &topic) {
+            } else if !may_watch(&broker.open()?.view, &request.group, &topic) {
                 return Ok(true);
             }
             let consumer = &broker.open()?.consumer;
@@ -369,10 +369,10 @@ struct Slot {
     is_missing: bool,
 }
 
-fn is_subscribed(view: &StateView, group: &Resource, topic: &Topic) -> bool {
-    view.group(&group.namespace, &group.name).is_some_and(|group| {
-        !view.records_subscriptions() || view.subscription(&group, topic).is_some_and(|state| !state.ended)
-    })
+/// Below feature level 8, a group that has not received anything has no subscription yet.
+fn may_watch(view: &StateView, group: &Resource, topic: &Topic) -> bool {
+    view.group(&group.namespace, &group.name)
+        .is_some_and(|group| !view.records_subscriptions() || view.is_subscribed(&group, topic))
 }
 
 fn check_attempt_id(id: &str) -> Result<(), InvalidRequest> {

@@ -272,15 +272,16 @@ impl BrokerService {
         let Some(key) = attempt.key else { return Ok(Continue((attempt, None))) };
         let consumer = &open.consumer;
         let admission = consumer.admit(subscription(group, topic), Mode::Pull)?;
-        if attempt.is_clustering(key) {
+        let is_clustering = attempt.is_clustering(key);
+        if is_clustering {
             self.subscribe(broker, (group, &known), Coverage::FirstRequest, term, deadline).await?;
+        }
+        // A restore may have lost the consumer's membership and its cursor.
+        if is_clustering || consumer.has_subscription(key) {
             source.correct_start(cx, consumer, pull.offset, attempt.is_push, deadline).await?;
-            if let Some(offset) = attempt.first_commit(key, deadline).await? {
-                consumer.commit_pulled(key, offset, false, term, deadline).await?;
-            }
-        } else if consumer.has_subscription(key) {
-            // A restore can have lost the consumer's membership and its cursor.
-            source.correct_start(cx, consumer, pull.offset, attempt.is_push, deadline).await?;
+        }
+        if is_clustering && let Some(offset) = attempt.first_commit(key, deadline).await? {
+            consumer.commit_pulled(key, offset, false, term, deadline).await?;
         }
         if let Some(next_offset) = consumer.pass_fence(key, pull.offset, term, deadline).await? {
             attempt.record_redirection(key);

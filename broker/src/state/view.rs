@@ -314,6 +314,11 @@ impl StateView {
         self.shared().deliveries.lock().subscription(SubscriptionKey::new(group, topic))
     }
 
+    /// Returns whether there is a subscription that has not ended.
+    pub(crate) fn is_subscribed(&self, group: &SubscriptionGroup, topic: &Topic) -> bool {
+        self.shared().deliveries.lock().is_subscribed(SubscriptionKey::new(group, topic))
+    }
+
     /// Returns all subscriptions by group id and topic id, including those that have ended.
     pub(crate) fn subscriptions(&self) -> Vec<(Arc<SubscriptionGroup>, Arc<Topic>, SubscriptionState)> {
         let subscriptions = self.shared().deliveries.lock().subscriptions();

@@ -134,7 +134,7 @@ impl AdminService {
         let view = leader.current().await?;
         let known = view.topic("", topic);
         let is_subscribed = |group: &Arc<SubscriptionGroup>| {
-            known.as_ref().and_then(|topic| view.subscription(group, topic)).is_some_and(|state| !state.ended)
+            known.as_ref().is_some_and(|topic| view.is_subscribed(group, topic))
         };
         let mut groups = known.as_ref().map(|topic| view.groups_of(topic)).unwrap_or_default();
         groups.retain(is_subscribed);
