@@ -48,7 +48,8 @@ impl Model {
             let (found, is_for) =
                 (returned.next_if(|message| message.0 == at), entry.is_for(&id.topic, (name, group)));
             let Some(&(_, number, retries)) = found else {
-                let may_be_settled = fate == Fate::Optional && queue.readers[name].slots[at].is_sent_back;
+                let may_be_settled =
+                    fate == Fate::Optional && queue.readers[name].slots[at].sent_back.is_some();
                 let is_missing =
                     is_for && at >= queue.min && !matches!(fate, Fate::Settled(_)) && !may_be_settled;
                 require!(
@@ -154,7 +155,11 @@ impl Model {
             self.exceptions.insert(Exception::RepeatedSendBack);
             self.promise(number, promise.clone());
         }
-        let mut due = is_stored.then_some(earliest.max(self.now));
+        let arrived = self.messages[&number].places.iter().filter(|(id, _)| id.topic == topic).count();
+        let before = self.slot(group, place).and_then(|slot| slot.sent_back);
+        // A duplicate request promises nothing once the first one's entry has arrived.
+        let is_owed = is_stored && before.is_none_or(|before| before == arrived);
+        let mut due = is_owed.then_some(earliest.max(self.now));
         // One that is still pending stands for this one too, also after a reset.
         let mut pending = self.promises.get_mut(&number).into_iter().flatten();
         if let Some(first) = pending.find(|first| first.topic == topic && first.cause == promise.cause) {
@@ -166,7 +171,8 @@ impl Model {
         if may_settle && slot.fate == Fate::Pulled {
             slot.fate = Fate::Optional;
         }
-        if !std::mem::replace(&mut slot.is_sent_back, true) {
+        if before.is_none() {
+            slot.sent_back = Some(arrived);
             self.promise(number, Promise { due, ..promise });
         }
     }
