@@ -219,8 +219,10 @@ impl Run {
     /// Moves all clocks forward, while no server is down.
     pub(super) async fn skip_to(&mut self, time: Millis) -> Checked {
         self.recovered().await?;
-        tracing::info!(ms = time.saturating_sub(servers::now()), "skipping");
-        servers::skip(time.saturating_sub(servers::now()));
+        let ms = time.saturating_sub(servers::now());
+        tracing::info!(ms, "skipping");
+        self.model().clocks_moved(ms);
+        servers::skip(ms);
         // A name server's last contact with its leader has aged too. A linearizable read renews it.
         self.admin.list_kv("").await.ok();
         Ok(())
