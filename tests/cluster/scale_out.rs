@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use mq_client::{ClientBuilder, FilterExpression, Message, SendError};
@@ -13,6 +13,8 @@ use crate::array;
 use crate::cluster_script::await_status;
 
 const MESSAGE_GROUPS: u64 = 12;
+/// How far a message group's producer may be ahead of its consumer. A drain needs a short backlog, also on a slow machine.
+const BACKLOG_MAX: u64 = 2;
 
 /// Returns the nodes that lead a broker group.
 fn leaders(cluster: &Cluster) -> Option<BTreeSet<String>> {
@@ -82,8 +84,15 @@ fn a_group_that_is_gone_is_retired_only_with_data_loss() {
 
 #[derive(Default)]
 struct Progress {
-    received: AtomicUsize,
+    /// By message group.
+    received: [AtomicU64; MESSAGE_GROUPS as usize],
     stop: AtomicBool,
+}
+
+impl Progress {
+    fn total_received(&self) -> u64 {
+        self.received.iter().map(|count| count.load(SeqCst)).sum()
+    }
 }
 
 /// What the consumer acknowledged, in order: the message group, the number and the broker group.
@@ -93,8 +102,13 @@ type Received = Vec<(u64, u64, String)>;
 async fn produce(client: ClientBuilder, topic: &str, progress: &Progress) -> Vec<u64> {
     let producer = client.build().expect("a client").producer().timeout(TIMEOUT).build().expect("a producer");
     let send_all = async |group: u64| {
-        let (mut sent, mut accepted_at) = (0, Instant::now());
+        let (mut sent, mut accepted_at) = (0_u64, Instant::now());
         while !progress.stop.load(SeqCst) {
+            if sent >= progress.received[group as usize].load(SeqCst) + BACKLOG_MAX {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                accepted_at = Instant::now();
+                continue;
+            }
             let mut message = Message::new(topic, format!("{group} {}", sent + 1));
             if topic == "fifo" {
                 message = message.message_group(group.to_string());
@@ -131,10 +145,11 @@ async fn consume(
             ack.expect("an ack failed");
             let body = String::from_utf8_lossy(message.body());
             let (group, number) = body.split_once(' ').expect("two numbers");
-            let (group, number) = (group.parse().expect("a number"), number.parse().expect("a number"));
+            let (group, number): (u64, u64) =
+                (group.parse().expect("a number"), number.parse().expect("a number"));
             received.push((group, number, message.broker_group().to_owned()));
             received_at = Instant::now();
-            progress.received.fetch_add(1, SeqCst);
+            progress.received[group as usize].fetch_add(1, SeqCst);
         }
     }
     received
@@ -163,10 +178,10 @@ impl Traffic {
     }
 
     fn wait_for_more(&self) {
-        let target = self.progress.received.load(SeqCst) + 2 * MESSAGE_GROUPS as usize;
+        let target = self.progress.total_received() + 2 * MESSAGE_GROUPS;
         wait_until("more messages arrive", || {
             assert!(!self.thread.is_finished(), "the traffic failed");
-            self.progress.received.load(SeqCst) >= target
+            self.progress.total_received() >= target
         });
     }
 

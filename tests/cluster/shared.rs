@@ -1,13 +1,19 @@
 //! What operators see and set on a cluster that many applications share.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use mq_remoting::{Client, Frame, request, response};
 use mq_tests::{Cluster, CommandExt, TIMEOUT, block_on, read, wait_until};
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 
 use crate::health::get;
 
 /// Their queues fill more than 16 pages of the progress RPC.
 const GROUPS: usize = 2_100;
+/// That of the official clients.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 fn await_page(address: &str, path: &str, texts: &[&str]) -> String {
     let mut page = String::new();
@@ -18,10 +24,11 @@ fn await_page(address: &str, path: &str, texts: &[&str]) -> String {
     page
 }
 
-/// Starts a push consumer of `orders` in each group.
-async fn subscribe(address: &str) -> Client {
+/// Starts a push consumer of `orders` in each group. They send heartbeats until the runtime ends.
+async fn subscribe(address: &str) {
     let mut client = Client::connect(address).await.expect("connects");
     client.timeout = TIMEOUT;
+    let client = Arc::new(Mutex::new(client));
     for numbers in Vec::from_iter(0..GROUPS).chunks(100) {
         let groups = numbers.iter().map(|number| {
             json!({ "groupName": format!("group-{number:04}"), "consumeType": "CONSUME_PASSIVELY", "messageModel": "CLUSTERING",
@@ -31,11 +38,20 @@ async fn subscribe(address: &str) -> Client {
         let heartbeat = Frame::request(request::HEART_BEAT).with_json(&body);
         // A slow machine can miss the broker's deadline. If only some groups do, the response is a success with a remark.
         let is_complete = |reply: Frame| reply.code == response::SUCCESS && reply.remark.is_empty();
-        let succeeds =
-            async { while !is_complete(client.call(heartbeat.clone()).await.expect("a response")) {} };
+        let succeeds = async {
+            while !is_complete(client.lock().await.call(heartbeat.clone()).await.expect("a response")) {}
+        };
         tokio::time::timeout(TIMEOUT, succeeds).await.expect("a heartbeat succeeds");
+        tokio::spawn(repeat_heartbeat(Arc::clone(&client), heartbeat));
     }
-    client
+}
+
+async fn repeat_heartbeat(client: Arc<Mutex<Client>>, heartbeat: Frame) {
+    loop {
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        // The next heartbeat makes up for one that fails.
+        drop(client.lock().await.call(heartbeat.clone()).await);
+    }
 }
 
 #[test]
@@ -45,8 +61,9 @@ fn tools_list_thousands_of_groups_and_metrics_sum_those_beyond_their_limit() {
     cluster.admin("topic create --topic orders").run();
     cluster.send("orders", 1..=3);
     let leader = cluster.leader("");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let _consumer = runtime.block_on(subscribe(&cluster.address(&leader, "api")));
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.expect("a runtime");
+    runtime.block_on(subscribe(&cluster.address(&leader, "api")));
 
     let console = cluster.address("b1", "admin");
     await_page(&console, "/consumers?sort=Consumer+group&page=42", &["group-2099", "2051 to 2100 of 2,100"]);
