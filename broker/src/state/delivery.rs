@@ -31,7 +31,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use mq_protocol::cluster::{AckPosition, ChangeInvisibleCommand, item_result::Code};
-use mq_protocol::feature_level::{INDEPENDENT_DELIVERIES, PASS_EXCLUDED, SINGLE_DEAD_LETTER, SUBSCRIPTIONS};
+use mq_protocol::feature_level::{INDEPENDENT_DELIVERIES, SINGLE_DEAD_LETTER};
 use mq_store::{State, WriteBatch};
 
 use self::history::Histories;
@@ -77,13 +77,6 @@ pub(crate) struct Deliveries {
     total_waiting: u64,
     /// The level of the current frame.
     feature_level: u32,
-    /// The current frame has reached [`SINGLE_DEAD_LETTER`], from which cursors record [`Progress::popped`].
-    records_pops: bool,
-    passes_excluded: bool,
-    /// The current frame has reached [`INDEPENDENT_DELIVERIES`].
-    independent: bool,
-    /// The current frame has reached [`SUBSCRIPTIONS`].
-    records_subscriptions: bool,
     subscriptions: Subscriptions,
     skips: Skips,
     kept: KeptOffsets,
@@ -147,15 +140,20 @@ impl Deliveries {
     /// Selects the rules for the frames that follow.
     pub(crate) fn set_feature_level(&mut self, level: u32) {
         self.feature_level = level;
-        self.records_pops = level >= SINGLE_DEAD_LETTER;
-        self.passes_excluded = level >= PASS_EXCLUDED;
-        self.independent = level >= INDEPENDENT_DELIVERIES;
-        self.records_subscriptions = level >= SUBSCRIPTIONS;
+    }
+
+    /// Returns whether cursors record [`Progress::popped`].
+    fn records_pops(&self) -> bool {
+        self.feature_level >= SINGLE_DEAD_LETTER
+    }
+
+    fn has_independent_deliveries(&self) -> bool {
+        self.feature_level >= INDEPENDENT_DELIVERIES
     }
 
     /// Returns whether `deliver` commands may name message groups.
     pub(crate) fn tracks_message_groups(&self) -> bool {
-        self.independent
+        self.has_independent_deliveries()
     }
 
     /// Returns how many more first deliveries a queue may make.
@@ -171,7 +169,11 @@ impl Deliveries {
     /// Returns how many more messages of a queue may wait. A queue gets no more than it leaves to the others.
     pub(crate) fn waiting_capacity(&self, key: &ProgressKey) -> u64 {
         let held = self.queues.get(key).map_or(0, |progress| progress.message_groups.waiting().len() as u64);
-        if self.independent { MAX_WAITING.saturating_sub(self.total_waiting + held) / 2 } else { 0 }
+        if self.has_independent_deliveries() {
+            MAX_WAITING.saturating_sub(self.total_waiting + held) / 2
+        } else {
+            0
+        }
     }
 
     fn in_flight(&self, key: ProgressKey, offset: u64) -> Option<&InFlight> {
@@ -365,14 +367,14 @@ impl Deliveries {
             // The leader only renews deliveries that the client is known to have received.
             true => {
                 entry.received = true;
-                entry.postponed |= self.independent && !entry.auto_renew;
+                entry.postponed |= self.has_independent_deliveries() && !entry.auto_renew;
             }
             false => {
                 entry.deliver_index = at.index;
                 entry.changed_by = call_key;
                 // The client has chosen the redelivery time itself.
                 entry.auto_renew = false;
-                entry.postponed = self.independent;
+                entry.postponed = self.has_independent_deliveries();
             }
         }
         let deliver_index = entry.deliver_index;
@@ -423,7 +425,7 @@ impl Deliveries {
 
     /// Moves the cursor to `offset`, lifts its fence and drops the queue's in-flight and waiting messages.
     pub(crate) fn set_cursor(&mut self, key: ProgressKey, offset: u64, batch: &mut WriteBatch) {
-        self.update_cursor(key, batch, |progress| progress.confirm(offset));
+        self.update_cursor(key, batch, |progress| progress.set_by_consumer(offset));
         self.skips.trim(key, 0..offset, batch);
         self.marks.forget_from(key, offset, batch);
         self.settle_below(key, u64::MAX, batch);

@@ -94,6 +94,11 @@ impl Cause {
         matches!(self.code.as_str(), "deadline" | "grpc-1" | "grpc-4" | "connect" | "40800" | "50400")
     }
 
+    /// Returns whether an overloaded node rejected the request, over gRPC or remoting.
+    pub(crate) fn is_busy(&self) -> bool {
+        matches!(self.code.as_str(), "42900" | "remoting-2")
+    }
+
     /// Returns whether the request failed authentication or authorization, over gRPC or remoting.
     pub fn is_denial(&self) -> bool {
         matches!(self.code.as_str(), "40100" | "40300" | "grpc-16" | "grpc-7" | "16")

@@ -19,8 +19,6 @@ pub const QUEUES: u32 = 4;
 const FIRST_PROCESS: u64 = 100_000_000;
 /// Padding bytes per message, sized for several frames per page and several pages per sync.
 const PADDING: usize = 700;
-/// Status code of an overloaded node.
-const BUSY: &str = "42900";
 const INVISIBLE: Duration = Duration::from_secs(60);
 
 /// State shared by all clients of a script.
@@ -139,7 +137,7 @@ impl Client {
         error: RequestError,
     ) -> Outcome {
         let (outcome, busy) =
-            (Outcome::from_error(&error), matches!(&error, RequestError::Fail(cause) if cause.code == BUSY));
+            (Outcome::from_error(&error), matches!(&error, RequestError::Fail(cause) if cause.is_busy()));
         let (kind, cause) = match error {
             RequestError::Fail(cause) => (Kind::Fail, cause),
             RequestError::Unknown(cause) => (Kind::Info, cause),

@@ -93,7 +93,7 @@ impl Context {
     /// others timed out or were rejected as busy, the run has no verdict instead.
     pub fn expect_acknowledged(&self, acknowledged: u64, what: &str) {
         if acknowledged < FINAL_OPERATIONS {
-            let is_excused = acknowledged > 0 && probes_only_timed_out(&self.recorder.snapshot().records);
+            let is_excused = acknowledged > 0 && probes_were_only_slow(&self.recorder.snapshot().records);
             let verdict = if is_excused { "unmet" } else { "failed" };
             self.phase(&format!(
                 "{verdict}: {acknowledged} of {FINAL_OPERATIONS} {what} acknowledged after the recovery"
@@ -109,7 +109,7 @@ impl Context {
     }
 }
 
-fn probes_only_timed_out(records: &[Record]) -> bool {
+fn probes_were_only_slow(records: &[Record]) -> bool {
     let probes =
         records.iter().filter(|record| matches!(record.p, Process::Worker(PROBE_PROCESS..SCAN_PROCESS)));
     let causes = Vec::from_iter(probes.filter_map(|record| record.err.as_ref()));
@@ -147,10 +147,10 @@ mod tests {
                 (Payload::Send(Send::new("m", None)), Some(Cause { code: code.into(), msg: String::new() }));
             Record { i: 0, t: 0, w: 0, p: Process::Worker(process), ty: Kind::Info, op, n: Vec::new(), err }
         };
-        assert!(probes_only_timed_out(&[(1, "50001"), (PROBE_PROCESS, "deadline")].map(failure)));
-        assert!(probes_only_timed_out(&[(PROBE_PROCESS, "50002"), (PROBE_PROCESS, "deadline")].map(failure)));
-        assert!(!probes_only_timed_out(&[(PROBE_PROCESS, "50002")].map(failure)));
-        assert!(!probes_only_timed_out(
+        assert!(probes_were_only_slow(&[(1, "50001"), (PROBE_PROCESS, "deadline")].map(failure)));
+        assert!(probes_were_only_slow(&[(PROBE_PROCESS, "50002"), (PROBE_PROCESS, "deadline")].map(failure)));
+        assert!(!probes_were_only_slow(&[(PROBE_PROCESS, "50002")].map(failure)));
+        assert!(!probes_were_only_slow(
             &[(PROBE_PROCESS, "deadline"), (PROBE_PROCESS + 1, "50001")].map(failure)
         ));
     }

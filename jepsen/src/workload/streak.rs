@@ -7,7 +7,7 @@ use crate::speed;
 
 /// Returns whether a request timed out or was rejected as busy.
 pub(super) fn is_slow(cause: &Cause) -> bool {
-    cause.is_timeout() || matches!(cause.code.as_str(), "42900" | "remoting-2")
+    cause.is_timeout() || cause.is_busy()
 }
 
 /// Like [`is_slow`], also if the request found no leader.

@@ -88,7 +88,7 @@ impl ConsumeService {
     }
 
     /// Returns the first unacknowledged offset of the group with this name, or else the one that its deletion has kept.
-    pub(crate) fn stored_offset(&self, namespace: &str, name: &str, queue: QueueId) -> Option<u64> {
+    pub(super) fn stored_offset(&self, namespace: &str, name: &str, queue: QueueId) -> Option<u64> {
         let cursor = || {
             Some(self.cursor(ProgressKey { group: self.view.group(namespace, name)?.key(), queue })?.offset)
         };

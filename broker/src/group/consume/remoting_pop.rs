@@ -109,7 +109,7 @@ impl ConsumeService {
         };
         let omits = offset < cursor.end
             && match is_push {
-                // It never seeks, but may have asked for its offset before the last acks. Below feature level 11, only
+                // It never seeks, but may have queried its offset before the last acks. Below feature level 11, only
                 // the mode shows that there were any.
                 true => cursor.popped || cursor.offset < cursor.end || has_mode(),
                 false => {

@@ -18,7 +18,7 @@ use crate::service::settle::subscription;
 use crate::service::subscriptions::{self, Coverage};
 use crate::service::{BrokerService, Leader, consumer_group, validate};
 use crate::state::delivery::subscriptions::VOID;
-use crate::state::keys::{ProgressKey, SubscriptionKey};
+use crate::state::keys::SubscriptionKey;
 use crate::state::{SubscriptionGroup, Topic};
 
 /// How long a reset waits for running consumers to pull, and how often it checks.
@@ -43,20 +43,14 @@ impl BrokerService {
         broker.read_barrier(deadline).await?;
         // A queue that does not exist yet is empty. An error would make Java 4 start at its end later.
         let Ok(queue) = consumer.queue_id(source.name()) else { return Ok((!only_stored).then_some(0)) };
-        let (Resource { namespace, name }, view) = (&source.group, &broker.open()?.view);
-        // No group has the id 0.
-        let group = view.group(namespace, name).map_or(ProgressKey::LEAST.group, |group| group.key());
-        let request =
-            Request::new(name, ProgressKey { group, queue }, Reader::Unknown, 0).with_client(&cx.client);
-        let stored = consumer.stored_offset(namespace, name, queue);
-        if stored.is_some() || only_stored {
-            return Ok(stored.inspect(|_| consumer.record_query(&request)));
-        }
+        let view = &broker.open()?.view;
         // Pull consumers announce the last offset whatever their setting is.
         let wants_latest = source.member(view, &cx.client.id, 0).is_some_and(|member| {
             (member.registration.style(), member.registration.start()) == (Style::Push, Start::LastOffset)
         });
-        Ok(consumer.initial_offset(&request, wants_latest, deadline).await?)
+        Ok(consumer
+            .query_offset((&source.group, queue), &cx.client, only_stored, wants_latest, deadline)
+            .await?)
     }
 
     /// Stores a group's offset in a queue. Unless the client awaits the response, a higher offset shares a proposal with others.

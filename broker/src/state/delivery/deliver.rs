@@ -39,7 +39,8 @@ impl Deliveries {
         at: LogTime,
         batch: &mut WriteBatch,
     ) -> Result<DeliverResult, Code> {
-        let grouping = if self.independent { Grouping::new(command) } else { Grouping::default() };
+        let grouping =
+            if self.has_independent_deliveries() { Grouping::new(command) } else { Grouping::default() };
         check_new_offsets(command, grouping, next)?;
         let first_deferred = grouping.deferred.first().map(|deferred| &deferred.position);
         if command.taken.first().into_iter().chain(first_deferred).any(|first| *first < min) {
@@ -91,9 +92,9 @@ impl Deliveries {
                 self.insert_waiting(key, position, message_group);
                 batch.put(IN_FLIGHT, &key.with_offset(position), &message_group.to_be_bytes());
             }
-            let popped = self.records_pops;
+            let popped = self.records_pops();
             self.update_cursor(key, batch, |progress| {
-                progress.confirm(command.next_cursor);
+                progress.set_by_consumer(command.next_cursor);
                 progress.popped = popped;
             });
         }

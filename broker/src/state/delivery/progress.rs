@@ -74,7 +74,7 @@ impl Progress {
     }
 
     /// Sets the cursor on behalf of a consumer, which has therefore followed the last reset.
-    pub(super) fn confirm(&mut self, cursor: u64) {
+    pub(super) fn set_by_consumer(&mut self, cursor: u64) {
         (self.cursor, self.fenced, self.moved) = (cursor, false, None);
         (self.popped, self.pull_commit) = (false, None);
     }

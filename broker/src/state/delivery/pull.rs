@@ -4,6 +4,7 @@
 
 use mq_protocol::cluster::pull_commit_command::Action;
 use mq_protocol::cluster::{OffsetRange, PullCommitCommand, item_result::Code};
+use mq_protocol::feature_level::PASS_EXCLUDED;
 use mq_store::WriteBatch;
 
 use super::{Deliveries, Moved, Progress, SkipReason};
@@ -23,7 +24,7 @@ impl Deliveries {
         let skipped = self.owed(key, Some(min..offset));
         self.skips.add(key, &skipped, SkipReason::Reset, batch);
         self.set_cursor(key, offset, batch);
-        let moved = self.records_subscriptions.then_some(moved);
+        let moved = self.records_subscriptions().then_some(moved);
         self.update_cursor(key, batch, |progress| {
             (progress.reset_index, progress.fenced, progress.moved) = (index, true, moved);
         });
@@ -31,7 +32,7 @@ impl Deliveries {
 
     /// Fences every cursor where it is. `index` is the first log index after a restore or forced recovery.
     pub(crate) fn recover(&mut self, index: u64, batch: &mut WriteBatch) {
-        if !self.records_subscriptions {
+        if !self.records_subscriptions() {
             return;
         }
         let fence = |progress: &mut Progress| {
@@ -75,7 +76,7 @@ impl Deliveries {
             progress.map_or((0, false), |progress| (progress.reset_index, progress.fenced));
         let offset = command.offset.max(min);
         let lowers = progress.is_some_and(|progress| offset < progress.first_unsettled());
-        let excluded_from = command.excluded_from.filter(|_| self.passes_excluded);
+        let excluded_from = command.excluded_from.filter(|_| self.feature_level >= PASS_EXCLUDED);
         let is_overtaken = progress.zip(excluded_from).is_some_and(|(progress, from)| match action {
             Action::Set => progress.popped || !lowers || progress.pull_commit.is_none_or(|at| at > from),
             _ => progress.first_unsettled() < from,
@@ -94,7 +95,7 @@ impl Deliveries {
                     progress.map(|progress| progress.pull_commit.unwrap_or(progress.first_unsettled()));
                 self.skip_unread(key, unread, (min, offset), batch);
                 self.settle_below(key, offset, batch);
-                let records_pops = self.records_pops;
+                let records_pops = self.records_pops();
                 self.update_cursor(key, batch, |progress| {
                     if excluded_from.is_some() {
                         // Unless popped messages follow the commit, a pull between it and the cursor omits nothing.
@@ -106,7 +107,7 @@ impl Deliveries {
                         return;
                     }
                     if offset > progress.cursor {
-                        progress.confirm(offset);
+                        progress.set_by_consumer(offset);
                     }
                     progress.pull_commit = (records_pops && offset < progress.cursor).then_some(offset);
                     progress.popped |= progress.pull_commit.is_some();

@@ -147,7 +147,7 @@ impl Deliveries {
         ranges: impl IntoIterator<Item = Range<u64>>,
     ) -> Vec<Range<u64>> {
         let mut owed: Vec<Range<u64>> = Vec::new();
-        if !self.records_subscriptions || !self.is_subscribed(key.subscription()) {
+        if !self.records_subscriptions() || !self.is_subscribed(key.subscription()) {
             return owed;
         }
         let (cursor, _) = self.position(&key);

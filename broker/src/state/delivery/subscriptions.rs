@@ -9,6 +9,7 @@ use std::ops::Bound::{Excluded, Included};
 use std::ops::{Range, RangeInclusive};
 
 use mq_protocol::cluster::{SubscriptionCommand, SubscriptionState};
+use mq_protocol::feature_level::SUBSCRIPTIONS;
 use mq_protocol::names::resource_key;
 use mq_store::{State, WriteBatch};
 use prost::Message as _;
@@ -117,7 +118,7 @@ impl Subscriptions {
 impl Deliveries {
     /// Returns whether the feature level has durable subscriptions.
     pub(crate) fn records_subscriptions(&self) -> bool {
-        self.records_subscriptions
+        self.feature_level >= SUBSCRIPTIONS
     }
 
     /// Returns a subscription, which may have ended.
@@ -208,7 +209,7 @@ impl Deliveries {
 
     /// Records when a consumer group was deleted, so that its older subscriptions in other broker groups do not revive it.
     pub(crate) fn record_group_deletion(&mut self, name: String, store_time: u64, batch: &mut WriteBatch) {
-        if self.records_subscriptions {
+        if self.records_subscriptions() {
             batch.put(META, &[GROUP_DELETED_PREFIX, name.as_bytes()].concat(), &store_time.to_be_bytes());
             self.subscriptions.deleted_groups.insert(name, store_time);
         }
@@ -248,7 +249,7 @@ impl Deliveries {
 
     /// Records that retention has passed the start of a recovery epoch.
     pub(crate) fn record_recovery_purge(&mut self, store_time: u64, batch: &mut WriteBatch) {
-        if self.records_subscriptions {
+        if self.records_subscriptions() {
             batch.put(META, RECOVERY_PURGED, &store_time.to_be_bytes());
             self.subscriptions.recovery_purged_at = Some(store_time);
         }

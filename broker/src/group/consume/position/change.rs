@@ -1,4 +1,4 @@
-//! The log commands that the rules ask for.
+//! The log commands that the rules return.
 
 use std::ops::Range;
 
@@ -63,17 +63,6 @@ impl Change {
         Self::Commit(pulled(queue, Action::Set, commit), Vec::new())
     }
 
-    pub(super) fn history(queue: &QueueState, pulls: &Pulls, offset: u64) -> Self {
-        Self::History(PullHistoryCommand {
-            group_id: queue.key.group.id,
-            group_incarnation: queue.key.group.incarnation,
-            queue: Some(queue_ref(queue.key.queue)),
-            reset_index: pulls.reset_index,
-            stale_position: pulls.stale_position,
-            unread: pulls.gaps(queue, offset).map(offset_range).collect(),
-        })
-    }
-
     pub(super) fn encode(self) -> EncodedItem {
         match self {
             Self::Fence(fence) => encode_item(command::RESET_OFFSET, &fence),
@@ -84,6 +73,18 @@ impl Change {
             Self::Commit(Commit::Set(commit), _) => encode_item(command::COMMIT_OFFSET, &commit),
             Self::Commit(Commit::Pulled(commit), _) => encode_item(command::PULL_COMMIT, &commit),
         }
+    }
+}
+
+/// Returns the stale position, and the ranges that a pull at `offset` has passed unread.
+pub(super) fn history(queue: &QueueState, pulls: &Pulls, offset: u64) -> PullHistoryCommand {
+    PullHistoryCommand {
+        group_id: queue.key.group.id,
+        group_incarnation: queue.key.group.incarnation,
+        queue: Some(queue_ref(queue.key.queue)),
+        reset_index: pulls.reset_index,
+        stale_position: pulls.stale_position,
+        unread: pulls.gaps(queue, offset).map(offset_range).collect(),
     }
 }
 

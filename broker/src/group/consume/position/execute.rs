@@ -1,20 +1,20 @@
-//! Runs the rules on the leader: reads their input, takes the steps that they ask for, and decides again after each.
+//! Runs the rules on the leader: reads their input, takes the steps that they return, and decides again after each.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::item_result::Code;
 use mq_protocol::cluster::pull_commit_command::Action;
-use mq_store::Term;
+use mq_store::{QueueId, Term};
 use parking_lot::MutexGuard;
 
 use super::change::Change;
-use super::input::{Cursor, Done, QueueState, Reader, Request};
+use super::input::{Cursor, Done, Query, QueueState, Reader, Request};
 use super::lookup;
 use super::observed::{Collected, Observed};
 use super::rules::{self, Commit, Decision, Rejection, Step};
 use crate::group::consume::{ConsumeService, QueueRead};
-use crate::model::{BrokerError, PullResponse};
+use crate::model::{BrokerError, ClientInfo, PullResponse, Resource};
 use crate::state::keys::{ProgressKey, SubscriptionKey};
 
 /// A consumer counts as running for this long after a pull, which is longer than any long poll.
@@ -89,9 +89,16 @@ impl ConsumeService {
                     Some(self.find(deadline, move |view| lookup::is_young(view, key.queue)).await?);
             }
             // Only pulls can free a full disk, so they do not depend on it.
-            Step::Propose(history @ Change::History(_)) => {
-                match self.store(history, request, term, deadline).await {
-                    Err(BrokerError::Busy { .. }) => done.history = true,
+            Step::Propose(Change::History(history)) => {
+                match self.store(Change::History(history.clone()), request, term, deadline).await {
+                    Err(BrokerError::Busy { what, .. }) => {
+                        done.history = true;
+                        if is_full_disk(what) {
+                            self.with_state(key, *done, |queue, observed| {
+                                observed.pulls(queue).back_off(&history, Instant::now());
+                            });
+                        }
+                    }
                     result => done.history = result?,
                 }
             }
@@ -138,15 +145,19 @@ impl ConsumeService {
         }
     }
 
-    /// See [`rules::query`]. The request's group need not exist.
-    pub(crate) async fn initial_offset(
+    /// See [`rules::query`] and [`Query`]. The group need not exist.
+    pub(crate) async fn query_offset(
         &self,
-        request: &Request<'_>,
+        (Resource { namespace, name }, queue): (&Resource, QueueId),
+        client: &ClientInfo,
+        only_stored: bool,
         wants_latest: bool,
         deadline: Instant,
     ) -> Result<Option<u64>, BrokerError> {
-        let rule =
-            |queue: &QueueState, observed: &mut _| rules::query(queue, observed, request, wants_latest);
+        let group = self.view.group(namespace, name).map(|group| group.key());
+        let request = &Request::query(name, group, queue).with_client(client);
+        let query = Query { stored: self.stored_offset(namespace, name, queue), only_stored, wants_latest };
+        let rule = |queue: &QueueState, observed: &mut _| rules::query(queue, observed, request, query);
         Ok(self.decide(request, deadline, rule).await?.0)
     }
 
@@ -295,9 +306,9 @@ impl ConsumeService {
 
     /// Returns the end of the highest pull that this leader has served since the last reset.
     pub(crate) fn pulled_end(&self, key: ProgressKey) -> Option<u64> {
-        let (cursor, observed) = (self.cursor(key).unwrap_or_default(), self.observed());
-        let pulls = observed.queues.get(&key).filter(|pulls| pulls.reset_index == cursor.reset_index)?;
-        Some(*pulls.span.end())
+        self.with_state(key, Done::default(), |queue, observed| {
+            observed.known_pulls(queue).map(|pulls| *pulls.span.end())
+        })
     }
 
     /// Returns the running consumers of a subscription that keep their own position and are not members of the group.
@@ -323,8 +334,32 @@ impl ConsumeService {
         let deletions = self.view.shared().catalog.read().deletions();
         if observed.swept.replace((now, deletions)).is_none_or(|(_, before)| before != deletions) {
             observed.queues.retain(|key, _| self.view.resolve(key.subscription()).is_some());
+            let groups = self.view.groups();
+            observed.sweep_queries(groups.iter().map(|group| group.name.as_str()), |queue| {
+                self.view
+                    .topic_by_id(queue.topic_id)
+                    .is_some_and(|topic| topic.incarnation == queue.incarnation)
+            });
         }
         drop(observed);
         self.modes.remove_idle();
+    }
+}
+
+/// Returns whether a busy log lacks disk space, here or on other members. Any other cause may be gone by the next pull.
+fn is_full_disk(cause: &str) -> bool {
+    cause.ends_with(" full")
+}
+
+#[cfg(test)]
+mod tests {
+    use mq_raft::CapacityExceeded;
+
+    use super::is_full_disk;
+
+    #[test]
+    fn a_full_disk_is_told_from_overload() {
+        assert!(is_full_disk(CapacityExceeded::unless_free(2, 1).expect_err("one byte short").what));
+        assert!(!is_full_disk("unflushed bytes"));
     }
 }

@@ -4,10 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mq_protocol::cluster::PullHistoryCommand;
+use mq_store::QueueId;
 
 use crate::model::ClientInfo;
 use crate::state::delivery::{Deliveries, Moved};
-use crate::state::keys::ProgressKey;
+use crate::state::keys::{GroupRef, ProgressKey};
+
+/// Stands for a group that does not exist yet. No group has the id 0, so it has no state.
+const ABSENT_GROUP: GroupRef = GroupRef { id: 0, incarnation: 0 };
 
 /// The kind of consumer behind a request. `is_member` says that a clustering member of the group speaks for the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -62,9 +66,29 @@ impl<'a> Request<'a> {
         Self { group, key, reader, client_id: "", address: None, offset, commit: None, is_late: false }
     }
 
+    /// Returns a remoting offset query. Unlike other requests, it does not create its group.
+    pub(super) fn query(name: &'a str, group: Option<GroupRef>, queue: QueueId) -> Self {
+        Self::new(name, ProgressKey { group: group.unwrap_or(ABSENT_GROUP), queue }, Reader::Unknown, 0)
+    }
+
+    pub(super) fn has_group(&self) -> bool {
+        self.key.group != ABSENT_GROUP
+    }
+
     pub(crate) fn with_client(self, client: &'a ClientInfo) -> Self {
         Self { client_id: &client.id, address: client.address, ..self }
     }
+}
+
+/// What decides an offset query, apart from the state of its queue.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Query {
+    /// The offset of the group's cursor, or else the one that its deletion has kept.
+    pub stored: Option<u64>,
+    /// The client accepts no other offset.
+    pub only_stored: bool,
+    /// The consumer wants no older messages than it is owed.
+    pub wants_latest: bool,
 }
 
 /// A group's position in a queue.

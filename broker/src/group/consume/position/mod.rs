@@ -12,7 +12,7 @@
 //! | Absent | A new group or queue | Corrected if they could miss messages | Likewise |
 //! | Fenced | A reset, recovery or correction | Redirected | Ignored |
 //! | Followed | A pull at the cursor | Served | Stored if they are known to be new |
-//! | Confirmed | A commit or pop that moves it | Served | Stored |
+//! | Active | A commit or pop that moves it | Served | Stored |
 
 mod change;
 mod execute;

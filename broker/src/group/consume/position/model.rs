@@ -25,7 +25,7 @@ const STYLES: [Style; 4] = [Style::Push, Style::Lite, Style::Classic, Style::Grp
 enum Event {
     /// Adds two messages.
     Send,
-    /// Starts or restarts a consumer, which asks for its offset.
+    /// Starts or restarts a consumer, which queries its offset.
     Query(usize),
     /// Pulls one message.
     Pull(usize),
@@ -315,7 +315,7 @@ impl World {
     fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         (&self.leader, &self.ledger, &self.delayed, self.backup.as_deref()).hash(&mut hasher);
-        [0, 1].map(|index| self.leader.asked(&self.request(index, Reader::Unknown, 0))).hash(&mut hasher);
+        [0, 1].map(|index| self.leader.queried(&self.request(index, Reader::Unknown, 0))).hash(&mut hasher);
         hasher.finish()
     }
 }
@@ -408,6 +408,22 @@ fn redirection_expires_and_restarts_with_each_reset() {
         assert!((0..after).all(|_| is_redirected(leader)));
         assert!(!is_redirected(leader));
     }
+}
+
+#[test]
+fn a_history_that_a_full_disk_has_rejected_is_proposed_again_only_after_a_pause() {
+    let mut world = replay(Style::Classic, &[Send, Send, Heartbeat, Pull(0)]).expect("a valid opening");
+    let (request, leader) = (world.request(0, world.reader(true), 0), &mut world.leader);
+    let proposal = |leader: &mut Leader, offset: u64| {
+        leader.delays = true;
+        leader.pull(&Request { offset, ..request }, Done::default()).err()
+    };
+    let rejected = proposal(leader, 3).expect("a seek is stored");
+    leader.reject(&rejected.change);
+    assert!(proposal(leader, 3).is_none() && proposal(leader, 4).is_none());
+    assert!(proposal(leader, 2).is_some(), "another seek does not wait");
+    leader.wait();
+    assert!(proposal(leader, 4).is_some());
 }
 
 proptest! {

@@ -1,30 +1,40 @@
 //! What the leader remembers of queries, pulls and commits. A new term begins with an empty table.
 //!
 //! It has at most one entry per existing group and queue. A query can precede its group, so queries are keyed by name and evicted.
+//! A sweep removes the entries of deleted groups and topics.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::SocketAddr;
 use std::ops::{Range, RangeInclusive};
 use std::time::{Duration, Instant};
 
 use lru::LruCache;
+use mq_protocol::cluster::PullHistoryCommand;
 use mq_store::{QueueId, Term};
-use rustc_hash::FxHashMap;
+use prost::Message as _;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::input::{QueueState, Request};
 use crate::state::keys::ProgressKey;
 
 /// How long consumers have to return to a new leader.
 pub(super) const INHERITED_FOR: Duration = Duration::from_secs(300);
+/// How long pulls do not repeat a history that a full disk has rejected.
+const HISTORY_BACKOFF: Duration = Duration::from_secs(1);
 const QUERIES_MAX: usize = 1 << 19;
 const CLIENTS_PER_QUERY_MAX: usize = 8;
 /// Maximum unread ranges per queue. Beyond that the lowest two merge, which can only count too much.
 const UNREAD_MAX: usize = 64;
 
-/// The connections that have asked for a group's offset in a queue, newest first, and whether they got one. Such a group is not
-/// broadcasting, and such a consumer has no earlier position.
-type Queries = Vec<(Option<SocketAddr>, bool)>;
+/// The queries of a group's offset in a queue. Such a group is not broadcasting, and such a consumer has no earlier position.
+#[derive(Clone, Debug, Default)]
+struct Queries {
+    /// The connections, newest first, and whether they got an offset.
+    clients: Vec<(Option<SocketAddr>, bool)>,
+    /// The group is known to have existed since the last query, so its absence means that it was deleted.
+    had_group: bool,
+}
 
 /// A commit that waits for the next flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,6 +70,8 @@ pub(super) struct Pulls {
     pub count: u64,
     /// The last consumer, if it keeps its own position and is not a member of the group.
     pub independent: Option<(String, Instant)>,
+    /// A hash of the last history that a full disk has rejected, and the time.
+    pub rejected_history: Option<(u64, Instant)>,
 }
 
 impl Pulls {
@@ -77,6 +89,7 @@ impl Pulls {
             wanted: None,
             count: 0,
             independent: None,
+            rejected_history: None,
         }
     }
 
@@ -107,6 +120,17 @@ impl Pulls {
             self.unread.iter().find(|range| range.end >= from).map_or(from, |range| range.start.min(from));
         self.unread.retain(|range| range.end < from);
         self.unread.push(from..u64::MAX);
+    }
+
+    pub(super) fn back_off(&mut self, history: &PullHistoryCommand, now: Instant) {
+        self.rejected_history = Some((hash(history.encode_to_vec()), now));
+    }
+
+    /// Returns whether a full disk has just rejected the same history. That of another seek is proposed at once.
+    pub(super) fn is_backing_off(&self, history: &PullHistoryCommand, now: Instant) -> bool {
+        self.rejected_history.is_some_and(|(rejected, at)| {
+            now < at + HISTORY_BACKOFF && rejected == hash(history.encode_to_vec())
+        })
     }
 
     /// Returns the ranges that the group is owed, and that a pull at `offset` has passed unread.
@@ -191,29 +215,45 @@ impl Observed {
     }
 
     pub(super) fn queries(&self, request: &Request<'_>) -> &[(Option<SocketAddr>, bool)] {
-        self.queries.peek(&query_key(request)).map_or(&[], Vec::as_slice)
+        self.queries.peek(&query_key(request)).map(|queries| queries.clients.as_slice()).unwrap_or_default()
     }
 
-    /// Returns whether the request's connection has asked for the offset.
-    pub(super) fn has_asked(&self, request: &Request<'_>) -> bool {
+    /// Returns whether the request's connection has queried the offset.
+    pub(super) fn has_queried(&self, request: &Request<'_>) -> bool {
         self.queries(request).iter().any(|(address, _)| *address == request.address)
     }
 
     /// Returns whether a query got no offset: that of the request's connection, or else any other.
     pub(super) fn got_no_offset(&self, request: &Request<'_>) -> bool {
-        let (has_asked, mut queries) = (self.has_asked(request), self.queries(request).iter());
-        queries.any(|(address, has_offset)| !has_offset && (!has_asked || *address == request.address))
+        let (has_queried, mut queries) = (self.has_queried(request), self.queries(request).iter());
+        queries.any(|(address, has_offset)| !has_offset && (!has_queried || *address == request.address))
     }
 
     pub(super) fn record_query(&mut self, request: &Request<'_>, has_offset: bool) {
-        let queries = self.queries.get_or_insert_mut(query_key(request), Vec::new);
-        queries.retain(|(address, _)| *address != request.address);
-        queries.truncate(CLIENTS_PER_QUERY_MAX - 1);
-        queries.reserve_exact(1);
-        queries.insert(0, (request.address, has_offset));
+        let Queries { clients, had_group } =
+            self.queries.get_or_insert_mut(query_key(request), Queries::default);
+        *had_group = request.has_group();
+        clients.retain(|(address, _)| *address != request.address);
+        clients.truncate(CLIENTS_PER_QUERY_MAX - 1);
+        clients.reserve_exact(1);
+        clients.insert(0, (request.address, has_offset));
         if self.queries.len() > QUERIES_MAX {
             self.queries.pop_lru();
         }
+    }
+
+    /// Drops the queries of deleted groups and topics, given the names of all groups. Those that precede their group stay.
+    pub(super) fn sweep_queries<'a>(
+        &mut self,
+        groups: impl Iterator<Item = &'a str>,
+        has_queue: impl Fn(QueueId) -> bool,
+    ) {
+        let groups: FxHashSet<u64> = groups.map(hash).collect();
+        self.queries.retain(|(group, queue), queries| {
+            let has_group = groups.contains(group);
+            queries.had_group |= has_group;
+            (has_group || !queries.had_group) && has_queue(*queue)
+        });
     }
 
     /// Ends the assumption that an earlier leader has served the queues without requests since.
@@ -225,14 +265,42 @@ impl Observed {
 }
 
 fn query_key(request: &Request<'_>) -> (u64, QueueId) {
+    (hash(request.group), request.key.queue)
+}
+
+fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    request.group.hash(&mut hasher);
-    (hasher.finish(), request.key.queue)
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::keys::GroupRef;
+
+    #[test]
+    fn a_sweep_drops_the_queries_of_deleted_groups_and_topics_but_not_those_that_precede_their_group() {
+        let (queue, deleted_queue) = (QueueId::new(1, 2, 0), QueueId::new(1, 1, 0));
+        let group = |id| Some(GroupRef { id, incarnation: 1 });
+        let requests = [
+            Request::query("kept", group(1), queue),
+            Request::query("kept", group(1), deleted_queue),
+            Request::query("deleted", group(2), queue),
+            Request::query("later", None, queue),
+            Request::query("later", None, deleted_queue),
+        ];
+        let mut observed = Observed::default();
+        requests.iter().for_each(|request| observed.record_query(request, false));
+        let mut sweep = |groups: &[&str]| {
+            observed.sweep_queries(groups.iter().copied(), |id| id == queue);
+            requests.map(|request| observed.has_queried(&request))
+        };
+        assert_eq!(sweep(&["kept"]), [true, false, false, true, false]);
+        assert_eq!(sweep(&["kept", "later"]), [true, false, false, true, false]);
+        assert_eq!(sweep(&["kept"]), [true, false, false, false, false]);
+        assert_eq!(observed.queries.len(), 1);
+    }
 
     #[test]
     fn a_seek_leaves_a_range_unread_until_it_is_pulled() {

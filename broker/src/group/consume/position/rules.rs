@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use mq_protocol::cluster::pull_commit_command::Action;
 use mq_protocol::feature_level::{PASS_EXCLUDED, PULL_HISTORY, SUBSCRIPTIONS};
 
-use super::change::Change;
-use super::input::{Cursor, QueueState, Reader, Request};
+use super::change::{self, Change};
+use super::input::{Cursor, Query, QueueState, Reader, Request};
 use super::observed::{Collected, Observed, Pulls};
 use crate::state::delivery::Moved;
 
@@ -47,15 +47,19 @@ fn first_reused(queue: &QueueState) -> Decision<Option<u64>> {
     queue.done.first_reused.ok_or(Step::FindFirstReused)
 }
 
-/// Answers the offset query of a remoting group without a stored offset. `None` leaves the choice to the consumer, which may want
-/// older messages than it is owed, unless `wants_latest` rules that out.
+/// Answers a remoting offset query. `None` leaves the choice to the consumer, which may want older messages than it is owed.
 pub(super) fn query(
     queue: &QueueState,
     observed: &mut Observed,
     request: &Request<'_>,
-    wants_latest: bool,
+    Query { stored, only_stored, wants_latest }: Query,
 ) -> Decision<Option<u64>> {
-    let offset = if queue.from_latest || queue.is_subscribed {
+    let offset = if stored.is_some() {
+        stored
+    } else if only_stored {
+        // The consumer does not start from this response.
+        return Ok(None);
+    } else if queue.from_latest || queue.is_subscribed {
         Some(start(queue)?).filter(|start| queue.from_latest || wants_latest || *start == queue.min)
     } else {
         queue.done.is_young.ok_or(Step::FindAge)?.then_some(0)
@@ -65,7 +69,7 @@ pub(super) fn query(
 }
 
 /// Returns whether a pull shows that the group keeps its offsets in the broker. Before its first heartbeat, a broadcasting lite
-/// consumer differs in that it neither commits nor asks for its offset. A classic pull consumer need not differ at all.
+/// consumer differs in that it neither commits nor queries its offset. A classic pull consumer need not differ at all.
 pub(super) fn is_clustering(observed: &Observed, request: &Request<'_>) -> bool {
     request.reader.is_remoting()
         && (request.reader.is_member()
@@ -108,7 +112,7 @@ pub(super) fn pull(
     }
     record_pull(queue, observed, request, offset, now);
     if (reader.can_seek() && queue.is_subscribed || queue.history.is_some()) && offset <= queue.end {
-        replicate(queue, observed.pulls(queue), offset)?;
+        replicate(queue, observed.pulls(queue), offset, now)?;
     }
     // A commit beyond the pull's own offset dates from before a reset.
     if let Some(commit) = commit.filter(|commit| *commit <= offset && !request.is_late) {
@@ -130,7 +134,7 @@ fn correct_start(queue: &QueueState, observed: &Observed, request: &Request<'_>)
     }
     let start = start(queue)?;
     let may_be_stale =
-        !observed.has_asked(request) && (first_reused(queue)?.is_some() || queue.predates_purge);
+        !observed.has_queried(request) && (first_reused(queue)?.is_some() || queue.predates_purge);
     if may_be_stale {
         if let Some(reused) = first_reused(queue)?.filter(|reused| offset > start.min(*reused)) {
             // The subscription may be younger than the messages, unless the operator has chosen its start.
@@ -176,14 +180,14 @@ fn redirect(queue: &QueueState, pulls: &mut Pulls, request: &Request<'_>, now: I
     let is_pull_consumer = request.reader.can_seek() && request.reader.is_remoting();
     if is_pull_consumer && queue.cursor.is_some_and(|cursor| cursor.is_fenced_by_recovery()) {
         pulls.stale_position = pulls.stale_position.max(Some(request.offset));
-        replicate(queue, pulls, 0)?;
+        replicate(queue, pulls, 0, now)?;
     }
     let (_, count) = pulls.redirected.get_or_insert((now, 0));
     *count = REDIRECTIONS_MIN.min(*count + 1);
     Ok(())
 }
 
-/// Learns how far an earlier leader can have served a consumer: up to its first pull, and not at all if it has asked for its offset.
+/// Learns how far an earlier leader can have served a consumer: up to its first pull, and not at all if it has queried its offset.
 fn learn_position(queue: &QueueState, observed: &mut Observed, request: &Request<'_>, pull: Option<u64>) {
     if !observed.pulls(queue).is_assumed {
         return;
@@ -193,13 +197,13 @@ fn learn_position(queue: &QueueState, observed: &mut Observed, request: &Request
         && queue.history.is_none()
         && request.reader.is_remoting()
         && queue.feature_level >= PULL_HISTORY;
-    if let Some(offset) = (is_unread || observed.has_asked(request)).then_some(0).or(pull) {
+    if let Some(offset) = (is_unread || observed.has_queried(request)).then_some(0).or(pull) {
         observed.pulls(queue).end_assumption(offset);
     }
 }
 
 /// Stores for later leaders the stale position, and what a pull at `offset` has passed unread. A steady pull changes neither.
-fn replicate(queue: &QueueState, pulls: &Pulls, offset: u64) -> Decision<()> {
+fn replicate(queue: &QueueState, pulls: &Pulls, offset: u64, now: Instant) -> Decision<()> {
     let (position, stored) =
         queue.history.as_ref().map_or((None, &[][..]), |history| (history.stale_position, &history.unread));
     let is_stored =
@@ -208,9 +212,10 @@ fn replicate(queue: &QueueState, pulls: &Pulls, offset: u64) -> Decision<()> {
         !pulls.gaps(queue, offset).all(is_stored) || stored.iter().any(|range| range.end > offset);
     let is_stale =
         queue.cursor.is_some_and(|cursor| cursor.moved.is_some()) && pulls.stale_position > position;
-    match (has_sought || is_stale) && queue.feature_level >= PULL_HISTORY && !queue.done.history {
-        true => Err(Step::Propose(Change::history(queue, pulls, offset))),
-        false => Ok(()),
+    let is_due = (has_sought || is_stale) && queue.feature_level >= PULL_HISTORY && !queue.done.history;
+    match is_due.then(|| change::history(queue, pulls, offset)) {
+        Some(history) if !pulls.is_backing_off(&history, now) => Err(Step::Propose(Change::History(history))),
+        _ => Ok(()),
     }
 }
 
@@ -441,9 +446,9 @@ pub(super) fn commit(
 fn is_outdated(queue: &QueueState, observed: &mut Observed, request: &Request<'_>, now: Instant) -> bool {
     let (offset, is_push) = (request.offset, request.reader == Reader::Push);
     // The entry shows that a consumer is running, even if it does not pull.
-    let (has_asked, pulls) = (observed.has_asked(request), observed.pulls(queue));
+    let (has_queried, pulls) = (observed.has_queried(request), observed.pulls(queue));
     let Some(cursor) = queue.cursor else { return false };
-    let is_doubtful = !has_asked && is_doubtful(pulls, cursor, offset, now);
+    let is_doubtful = !has_queried && is_doubtful(pulls, cursor, offset, now);
     if cursor.offset == offset || cursor.moved.is_none() {
         return is_doubtful;
     }
@@ -454,7 +459,7 @@ fn is_outdated(queue: &QueueState, observed: &mut Observed, request: &Request<'_
         pulls.stale_commit = Some(offset);
     }
     // A commit alone may be that of a push consumer before its heartbeat.
-    let is_repeated = pulls.stale_commit == Some(offset) && !is_push && !has_asked;
+    let is_repeated = pulls.stale_commit == Some(offset) && !is_push && !has_queried;
     !is_pulled || pulls.stale_position == Some(offset) || is_repeated || is_doubtful
 }
 
@@ -463,13 +468,13 @@ fn is_outdated(queue: &QueueState, observed: &mut Observed, request: &Request<'_
 ///
 /// That can outlast the first new commit: Java takes a new message for polled if an old one had its offset, and then jumps over it.
 fn is_doubtful(pulls: &mut Pulls, cursor: Cursor, offset: u64, now: Instant) -> bool {
-    let is_unconfirmed = cursor.moved == Some(Moved::ByRecovery);
-    if is_unconfirmed || pulls.stale_position == Some(offset) {
+    let awaits_commit = cursor.moved == Some(Moved::ByRecovery);
+    if awaits_commit || pulls.stale_position == Some(offset) {
         pulls.first_commit.get_or_insert((offset, now));
     }
     let Some((position, (first, since))) = pulls.stale_position.zip(pulls.first_commit) else { return false };
     (first.max(cursor.offset + 1)..=position).contains(&offset)
-        && (now < since + PREFETCHED_FOR || is_unconfirmed && offset == first)
+        && (now < since + PREFETCHED_FOR || awaits_commit && offset == first)
 }
 
 /// Returns the change that must precede a commit of `SyncQueues`. One that names the last reset shows that its consumer has

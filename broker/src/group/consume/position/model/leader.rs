@@ -15,7 +15,7 @@ use mq_store::{QueueId, Term, WriteBatch};
 use prost::Message as _;
 
 use super::super::change::Change;
-use super::super::input::{Done, QueueState, Reader, Request};
+use super::super::input::{Done, Query, QueueState, Reader, Request};
 use super::super::observed::{INHERITED_FOR, Observed, Pulls};
 use super::super::rules::{self, Decision, Step};
 use crate::group::consume::offset::commit_command;
@@ -125,9 +125,9 @@ impl Leader {
         self.passed().is_none() && (reader == Reader::Grpc || self.is_new_subscription)
     }
 
-    pub(super) fn asked(&self, request: &Request<'_>) -> [bool; 3] {
+    pub(super) fn queried(&self, request: &Request<'_>) -> [bool; 3] {
         let observed = &self.observed;
-        [observed.queries(request).is_empty(), observed.has_asked(request), observed.got_no_offset(request)]
+        [observed.queries(request).is_empty(), observed.has_queried(request), observed.got_no_offset(request)]
     }
 
     pub(super) fn is_subscribed(&self) -> bool {
@@ -165,6 +165,13 @@ impl Leader {
         Ok(())
     }
 
+    /// Rejects a delayed history as a full disk does.
+    pub(super) fn reject(&mut self, change: &Change) {
+        let Change::History(history) = change else { panic!("{change:?} is not a history") };
+        let queue = self.state(Done::default());
+        self.observed.pulls(&queue).back_off(history, self.now);
+    }
+
     /// Returns `None` if the result fails the request.
     pub(super) fn apply(&mut self, change: &Change) -> Option<()> {
         self.index += u64::from(matches!(change, Change::Fence(_)));
@@ -189,12 +196,12 @@ impl Leader {
     pub(super) fn query(&mut self, request: &Request<'_>) -> Option<u64> {
         self.flush();
         let (stored, wants_latest) = (self.passed().map(|passed| passed.end), request.reader == Reader::Push);
-        if stored.is_some() || request.reader == Reader::Grpc {
+        if request.reader == Reader::Grpc {
             self.observed.record_query(request, true);
             return stored.or(Some(self.min));
         }
-        let rule =
-            |queue: &QueueState, observed: &mut _, _| rules::query(queue, observed, request, wants_latest);
+        let query = Query { stored, only_stored: false, wants_latest };
+        let rule = |queue: &QueueState, observed: &mut _, _| rules::query(queue, observed, request, query);
         self.decide(&mut Done::default(), rule).expect("a query proposes nothing")
     }
 
