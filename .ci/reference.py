@@ -34,6 +34,7 @@ CONDITIONAL_METRICS = {
     "raftmq_skipped_messages": ("gauge", "consumer_group group topic"),
     "raftmq_snapshot_bytes": ("gauge", "direction group member"),
     "raftmq_snapshot_done_bytes": ("gauge", "direction group member"),
+    "raftmq_topic_needed_messages": ("gauge", "consumer_group group holder topic"),
     "rocketmq_commit_messages": ("counter", TOPIC_LABELS),
     "rocketmq_consumer_connections": ("gauge", CONNECTION_LABELS),
     "rocketmq_delay_message_latency_seconds": ("histogram", TIMER_LABELS),

@@ -65,6 +65,9 @@ pub struct BrokerConfig {
     /// Delays of the levels that remoting producers and retries use, separated by spaces, in the units `s`, `m`, `h` and
     /// `d`. None may exceed `limits.delay_ms_max`. Default: RocketMQ's 18 levels, from 1 s to 2 h.
     pub delay_levels: String,
+    /// Age in seconds after which dead letters are deleted, at any hour and whether or not they were redriven, unless their topic
+    /// has its own retention. Default 0: `retention.file_reserved_s` applies. Range 0 to 315,360,000 (10 years).
+    pub dead_letter_reserved_s: u64,
     /// For a broker group without local data, wait to be added to the existing group with `mqadmin addMember`
     /// instead of bootstrapping it. Ignored for groups that this node already belongs to. Default false.
     pub join: bool,
@@ -99,9 +102,21 @@ pub struct BrokerConfig {
     pub remoting: RemotingSection,
     /// The log on stderr.
     pub logging: LoggingSection,
+    /// Whether a source of settings names `retention.wait_for_member_s`, even with its default.
+    #[serde(skip)]
+    pub(crate) sets_member_wait: bool,
 }
 
+pub(crate) const MEMBER_WAIT: &str = "retention.wait_for_member_s";
+
 impl BrokerConfig {
+    /// Returns the loaded settings, which remember what was set explicitly.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_loaded(loaded: mq_runtime::config_file::Loaded<Self>) -> Self {
+        Self { sets_member_wait: loaded.is_set(MEMBER_WAIT), ..loaded.settings }
+    }
+
     /// Returns the broker groups whose data this node stores, as opposed to those that it is a witness of.
     pub(crate) fn data_groups(&self) -> impl Iterator<Item = &GroupSection> {
         self.broker.group.iter().filter(|group| !group.has_witness(&self.node))
@@ -123,23 +138,24 @@ impl BrokerConfig {
 #[serde(deny_unknown_fields, default)]
 pub struct RetentionSection {
     /// Age in seconds of a segment's last message after which the segment may be deleted, whether or not it
-    /// was consumed. Measured in the group's due time. Default 259,200 (72 h); range 1 to 315,360,000 (10
+    /// was consumed, unless the topic has its own retention. Measured in the group's due time. Default 259,200 (72 h); range 1 to 315,360,000 (10
     /// years).
     pub file_reserved_s: u64,
     /// Hours of the day (UTC, 0 to 23) during which expired segments are deleted. An empty list means any
     /// hour. Default `[4]`.
     pub delete_when: Vec<u8>,
-    /// Maximum size in bytes of each broker group's CommitLog. Above it the oldest segments are deleted,
+    /// Maximum size in bytes of each broker group's CommitLog and kept files. Above it the oldest segments are deleted,
     /// whether or not they were consumed. Default 0 (unlimited); otherwise at least three times
     /// `log.segment_size`.
     pub log_bytes_max: u64,
     /// Interval between retention checks, in milliseconds. Default 10,000; range 100 to 600,000.
     pub clean_interval_ms: u64,
     /// Time in seconds since a member was last seen during which the log entries that it still needs are not
-    /// purged. Default 86,400 (24 h); range 0 to 2,592,000 (30 days).
+    /// purged. Default 86,400 (24 h), and 10 from `disk.clean_forcibly_percent` on; a value that is set applies to any disk. Range 0
+    /// to 2,592,000 (30 days).
     pub wait_for_member_s: u64,
-    /// Policy once disk usage reaches `disk.clean_forcibly_percent`. `refuse` (default): delete only segments
-    /// that every consumer group has fully consumed, and reject sends at `disk.refuse_percent`. `delete`:
+    /// Policy once disk usage reaches `disk.clean_forcibly_percent`. `refuse` (default): delete only messages
+    /// that every consumer group has consumed, and reject sends at `disk.refuse_percent`. `delete`:
     /// delete the oldest segments, consumed or not.
     pub when_full: WhenFull,
 }
@@ -408,6 +424,8 @@ impl Default for BrokerConfig {
             default_topic_queues: mq_protocol::placement::DEFAULT_QUEUES,
             permission: 6,
             delay_levels: delay_levels::DEFAULT.to_owned(),
+            dead_letter_reserved_s: 0,
+            sets_member_wait: false,
             join: false,
             balance_leaders: true,
             name: NameSection::default(),

@@ -137,6 +137,8 @@ fn command_text(kind: u8, item: &ItemView) -> Option<String> {
         command::PRODUCER => text::<ProducerCommand>(item),
         command::RETENTION => text::<RetentionCommand>(item),
         command::TRIM => text::<mq_protocol::cluster::TrimCommand>(item),
+        command::TRIM_ALL => text::<mq_protocol::cluster::TrimAllCommand>(item),
+        command::THIN => text::<mq_protocol::cluster::ThinCommand>(item),
         command::PULL_HISTORY => text::<mq_protocol::cluster::PullHistoryCommand>(item),
         command::SETTINGS => text::<SettingsCommand>(item),
         command::TIME => text::<TimeCommand>(item),

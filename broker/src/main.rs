@@ -146,7 +146,7 @@ fn run(Run { config, namesrv, print }: Run) -> Result<Exit, NotStarted> {
         return settings::print_effective(&loaded, warnings);
     }
     telemetry::start(loaded.settings.logging, mq_raft::log_filter, &warnings?)?;
-    block_on(serve(&loaded.settings, None))
+    block_on(serve(&BrokerConfig::from_loaded(loaded), None))
 }
 
 fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {

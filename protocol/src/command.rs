@@ -69,6 +69,10 @@ pub const HANDOVER: u8 = 36;
 pub const TRIM: u8 = 38;
 /// `PullHistoryCommand` of `subscription.proto`: records seeks and stale positions for later leaders.
 pub const PULL_HISTORY: u8 = 39;
+/// `TrimAllCommand`: raises the minimum offsets of all queues by the retention rules.
+pub const TRIM_ALL: u8 = 40;
+/// `ThinCommand`: raises the retention floor, and copies the needed items below it into kept files.
+pub const THIN: u8 = 41;
 
 /// Current body version of every kind.
 pub const VERSION: u16 = 1;
@@ -88,6 +92,7 @@ pub fn required_level(kind: u8, version: u16) -> Option<u32> {
         (HANDOVER, 1) => Some(feature_level::ORDERED_REPLAY),
         (TRIM, 1) => Some(feature_level::TRIM),
         (PULL_HISTORY, 1) => Some(feature_level::PULL_HISTORY),
+        (TRIM_ALL | THIN, 1) => Some(feature_level::KEPT_FILES),
         _ => None,
     }
 }
@@ -126,6 +131,8 @@ pub fn kind_name(kind: u8) -> &'static str {
         HANDOVER => "handover",
         TRIM => "trim",
         PULL_HISTORY => "pull_history",
+        TRIM_ALL => "trim_all",
+        THIN => "thin",
         _ => "unknown",
     }
 }
@@ -175,6 +182,8 @@ mod tests {
             (36, "handover"),
             (38, "trim"),
             (39, "pull_history"),
+            (40, "trim_all"),
+            (41, "thin"),
         ];
         for (number, name) in kinds {
             assert_eq!(kind_name(number), name);

@@ -75,8 +75,14 @@ pub const PASS_EXCLUDED: u32 = 11;
 /// Seeks and stale positions of pull consumers outlast a leader, and the correction of a position cannot undo a reset.
 pub const PULL_HISTORY: u32 = 12;
 
+/// Needed messages outlast their segments in kept files, and queues count their bytes.
+pub const KEPT_FILES: u32 = 13;
+
+/// A topic can have its own retention.
+pub const TOPIC_RETENTION: u32 = 13;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 12;
+pub const LATEST: u32 = 13;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

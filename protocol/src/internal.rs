@@ -7,6 +7,8 @@ use crate::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 pub const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
 /// The value of `limits.receive_batch_max` that `--rocketmq-defaults` sets.
 pub const ROCKETMQ_RECEIVE_BATCH_MAX: u32 = 32;
+/// The longest retention of a topic or a broker: 10 years.
+pub const RETENTION_S_MAX: u64 = 315_360_000;
 
 /// Returns the consumer group that a retry or dead-letter topic belongs to.
 #[must_use]

@@ -142,6 +142,10 @@ impl Endpoint {
         self.raft.read().as_ref()?.checkpoints.clone()
     }
 
+    pub(crate) fn kept_files(&self) -> Option<mq_store::kept::KeptFiles> {
+        self.checkpoints()?.kept_files().cloned()
+    }
+
     /// Returns the id of the last local entry.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.raft.read().as_ref().and_then(|attached| attached.log.last()).map(log_id)

@@ -4,7 +4,7 @@
 //! <group>/state/live/               the open RocksDB; discarded on restart
 //! <group>/state/cp-<C>/state/       the state exactly after entry C (20 digits)
 //! <group>/state/cp-<C>/record       vote, log end and chain value (`record.rs`)
-//! <group>/state/cp-<C>/files        checksums of `state`, and queue ranges (`list.rs`)
+//! <group>/state/cp-<C>/files        checksums of `state`, queue ranges and kept files (`list.rs`)
 //! <group>/state/cp-<C>.tmp          being created or deleted
 //! ```
 //!
@@ -31,7 +31,7 @@ mod record;
 
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
@@ -39,6 +39,7 @@ use crate::commit_log::{CommitLog, Covered};
 use crate::consume_queue::QueueTable;
 use crate::fs::{FileSystem, OpenMode, create_dir_durably, remove_path, write_file};
 use crate::group_files::VoteRecord;
+use crate::kept::{KeptFiles, KeptFloor, KeptList};
 use crate::state::{FrozenState, State, applied, membership};
 use crate::{EntryId, StoreError};
 
@@ -101,6 +102,7 @@ pub struct StateStore {
     newest_recorded: Option<CheckpointInfo>,
     /// Why the newest checkpoint was not used.
     corruption: Option<StoreError>,
+    kept_files: OnceLock<KeptFiles>,
 }
 
 impl StateStore {
@@ -144,7 +146,38 @@ impl StateStore {
         }
         let (dir, kept) = (dir.to_path_buf(), Mutex::new(kept));
         let (spare_ranges, pins) = (Mutex::default(), Arc::default());
-        Ok(Self { fs, dir, state, kept, spare_ranges, pins, newest_recorded, corruption })
+        Ok(Self {
+            fs,
+            dir,
+            state,
+            kept,
+            spare_ranges,
+            pins,
+            newest_recorded,
+            corruption,
+            kept_files: OnceLock::new(),
+        })
+    }
+
+    /// Opens the kept files of the group in `group`. Later checkpoints list them.
+    #[doc(hidden)]
+    pub fn open_kept_files(&self, group: &Path, segment_size: u64) -> Result<KeptFiles, StoreError> {
+        let lists = Vec::from_iter(self.kept.lock().iter().map(|kept| kept.list.kept.clone()));
+        let files = KeptFiles::open(Arc::clone(&self.fs), group, segment_size, &lists)?;
+        Ok(self.kept_files.get_or_init(|| files).clone())
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn kept_files(&self) -> Option<&KeptFiles> {
+        self.kept_files.get()
+    }
+
+    /// Returns the floor below which every retained checkpoint has kept files instead of segments.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn thinned_floor(&self) -> Option<KeptFloor> {
+        Some(self.kept.lock().first()?.list.kept.as_ref()?.floor)
     }
 
     /// Returns the last entry of the newest checkpoint in `dir`, if any, without opening it. Log recovery
@@ -276,9 +309,11 @@ impl StateStore {
         record: CheckpointRecord,
     ) -> Result<Option<CapturedCheckpoint>, StoreError> {
         let Some(applied) = self.applied()? else { return Ok(None) };
-        if self.checkpointed() == Some(applied) {
+        // Replay from this checkpoint would not write a pending file.
+        if self.checkpointed() == Some(applied) || self.kept_files().is_some_and(|kept| !kept.is_complete()) {
             return Ok(None);
         }
+        let kept = self.kept_files().and_then(KeptFiles::list);
         let queues = AssertUnwindSafe(queues.into().inspect(|queues| queues.capture_ranges()).cloned());
         let membership = self.membership()?.unwrap_or_default();
         let (newest, path) = (CheckpointInfo { applied, record }, self.path_of(applied));
@@ -287,7 +322,7 @@ impl StateStore {
             self.write_state(newest, |path| self.state.checkpoint(path))?;
         }
         Ok(Some(CapturedCheckpoint {
-            pending: PendingCheckpoint { newest, membership, path, queues },
+            pending: PendingCheckpoint { newest, membership, path, queues, kept },
             frozen,
         }))
     }
@@ -377,24 +412,25 @@ pub struct PendingCheckpoint {
     path: PathBuf,
     /// The table with the captured ranges.
     queues: AssertUnwindSafe<Option<QueueTable>>,
+    kept: Option<Arc<KeptList>>,
 }
 
 impl PendingCheckpoint {
     /// Writes the file list, syncs the queues and commits the checkpoint. Then deletes unpinned checkpoints
-    /// older than the newest two, and queue files that no retained checkpoint needs.
+    /// older than the newest two, and queue files and kept files that no retained checkpoint needs.
     pub fn finish<'a>(
         self,
         store: &StateStore,
         queues: impl Into<Option<&'a QueueTable>>,
     ) -> Result<(), StoreError> {
-        let Self { newest, membership, path, queues: captured } = self;
+        let Self { newest, membership, path, queues: captured, kept } = self;
         let mut ranges = std::mem::take(&mut *store.spare_ranges.lock());
         if let Some(table) = captured.0 {
             table.copy_captured_ranges(&mut ranges);
         }
         let (queues, fs, tmp) = (queues.into(), store.fs.as_ref(), with_tmp(&path));
         let known = store.kept.lock().last().map(|kept| Arc::clone(&kept.list));
-        let list = FileList::from_dir(fs, &tmp.join(STATE), ranges, known.as_deref())?;
+        let list = FileList { kept, ..FileList::from_dir(fs, &tmp.join(STATE), ranges, known.as_deref())? };
         list.write(fs, &tmp.join(FILES), newest.applied)?;
         fs.sync_dir(&tmp)?;
         queues.map_or(Ok(()), QueueTable::sync)?;
@@ -402,6 +438,9 @@ impl PendingCheckpoint {
         fs.sync_dir(&store.dir)?;
         let lists = store.retain(Retained { newest, membership, list: Arc::new(list) });
         store.remove_older()?;
+        if let Some(kept) = store.kept_files() {
+            kept.delete_unneeded(&Vec::from_iter(lists.iter().filter_map(|list| list.kept.as_deref())))?;
+        }
         queues.map_or(Ok(()), |queues| {
             queues.delete_unneeded_files(lists.iter().map(|list| list.queues.as_slice()))
         })

@@ -6,6 +6,7 @@
 //!
 //! Parts, in order:
 //! * `log/<segment>`: the verified frames, without node-local fields. Members may retain different segments.
+//! * `kept/<segment>-<generation>`: the length and checksum of a verified kept file.
 //! * `queue/<queue>`: the units in the queue's range at the marker.
 //! * `state/<family>`: keys and values.
 
@@ -21,6 +22,7 @@ use sha2::{Digest, Sha256};
 
 use crate::commit_log::{CommitLog, SegmentSummary};
 use crate::consume_queue::{QueueId, QueueTable};
+use crate::kept::{KeptFile, KeptFiles, KeptName};
 use crate::state::{Rows, State};
 use crate::{LogIndex, LogOffset, QueueOffset, StoreError};
 
@@ -119,7 +121,18 @@ impl Digests {
 
     /// Starts digesting `source`, returning once its state is snapshotted. Must be called on the apply
     /// thread.
-    pub fn take(self: &Arc<Self>, marks: &[u64], mut source: DigestSource) {
+    pub fn take(self: &Arc<Self>, marks: &[u64], source: DigestSource) {
+        self.take_with_kept(marks, source, None);
+    }
+
+    /// Like [`Self::take`], and includes the kept files within the source's range.
+    #[doc(hidden)]
+    pub fn take_with_kept(
+        self: &Arc<Self>,
+        marks: &[u64],
+        mut source: DigestSource,
+        kept: Option<&KeptFiles>,
+    ) {
         if self.computing.fetch_add(1, Ordering::AcqRel) >= KEPT {
             self.computing.fetch_sub(1, Ordering::AcqRel);
             tracing::warn!(?marks, limit = KEPT, "skipping digests: too many concurrent computations");
@@ -132,6 +145,7 @@ impl Digests {
                 *next = queues.range(*queue).1.min(*next);
             }
         }
+        let kept = kept.map(|kept| (kept.clone(), kept.wanted_within(&source.log_range)));
         let (digests, pending, marks) = (Arc::clone(self), marks, marks.to_vec());
         let (opened, is_open) = sync_channel(1);
         let compute = move || {
@@ -147,7 +161,9 @@ impl Digests {
             let outcome = state_digests.map_err(DigestError::from).and_then(|state_digests| {
                 // Queues first: retention could overtake them while a long log is read.
                 let queue_digests = queue_parts(queues.as_ref())?;
-                let parts = [log_parts(&log, index, &log_range)?, queue_digests, state_digests].concat();
+                let kept_digests = kept.map_or(Ok(Vec::new()), |(kept, files)| kept_parts(&kept, files))?;
+                let parts = [log_parts(&log, index, &log_range)?, kept_digests, queue_digests, state_digests]
+                    .concat();
                 Ok(DigestReport { index: index.0, parts })
             });
             if let Err(DigestError::Store(error)) = &outcome {
@@ -192,6 +208,25 @@ impl Digests {
 fn queue_parts(queues: Option<&(QueueTable, QueueRanges)>) -> Result<Vec<DigestPart>, DigestError> {
     let Some((queues, ranges)) = queues else { return Ok(Vec::new()) };
     ranges.iter().map(|(queue, range)| queue_part(queues, *queue, *range)).collect()
+}
+
+fn kept_parts(
+    kept: &KeptFiles,
+    files: Vec<(KeptName, Option<KeptFile>)>,
+) -> Result<Vec<DigestPart>, DigestError> {
+    let part = |(name, known)| {
+        // A file that is replaced before this member has written it follows a trim of an unknown queue.
+        let file = kept
+            .verify(name, REPAIR_TIMEOUT)?
+            .or(known)
+            .ok_or(DigestError::Outdated(QueueId::new(0, 0, 0)))?;
+        Ok(DigestPart {
+            name: format!("kept/{name}"),
+            count: file.len,
+            digest: file.crc.to_be_bytes().to_vec(),
+        })
+    };
+    files.into_iter().map(part).collect()
 }
 
 fn part(name: String, count: u64, hash: Sha256) -> DigestPart {

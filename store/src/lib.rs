@@ -17,6 +17,8 @@ pub mod fs;
 mod group_files;
 pub mod index;
 pub mod item;
+#[doc(hidden)]
+pub mod kept;
 mod log_index;
 mod position;
 pub mod rollback;

@@ -88,6 +88,40 @@ const ALL: [Bug; 25] = [
     Bug::WitnessSkipsSync,
 ];
 
+/// A seeded bug in the thinning of the log. It shares its numbers with [`Bug`], which cannot get new variants.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ThinBug {
+    /// A segment is deleted once the checkpoints are past it, and not past the command that thinned it.
+    SourceDeletedEarly = 40,
+    /// A member with a full disk deletes segments of whose kept files only one other member has a copy.
+    OneCopySuffices = 41,
+    /// A kept file lacks the record of a pointer in the same segment.
+    PointerTargetDropped = 42,
+    /// Send-backs, dead letters and redrives take a record below the floor for purged.
+    FloorHidesRecords = 43,
+    /// A record that cannot be read from its kept file counts as purged.
+    UnreadableIsPurged = 44,
+}
+
+impl ThinBug {
+    const ALL: [Self; 5] = [
+        Self::SourceDeletedEarly,
+        Self::OneCopySuffices,
+        Self::PointerTargetDropped,
+        Self::FloorHidesRecords,
+        Self::UnreadableIsPurged,
+    ];
+
+    /// Returns whether this bug is enabled.
+    #[must_use]
+    #[inline]
+    pub fn is_enabled(self) -> bool {
+        selection::is_chosen(self as u8)
+    }
+}
+
 impl Bug {
     /// Parses a value of `MQ_BUG`.
     fn from_name(text: &str) -> Option<Self> {
@@ -129,6 +163,12 @@ fn enable(text: &str, built_in: bool) -> Result<(), SeededBugError> {
     if !built_in {
         return Err(SeededBugError::NotBuiltIn(text.to_owned()));
     }
+    if let Some(bug) = ThinBug::ALL.into_iter().find(|bug| text == format!("B{}", *bug as u8)) {
+        tracing::error!(?bug, "{text} is built in; stored data may be lost");
+        #[cfg(feature = "seeded-bugs")]
+        selection::choose_number(bug as u8);
+        return Ok(());
+    }
     let bug = Bug::from_name(text).ok_or_else(|| SeededBugError::Unknown(text.to_owned()))?;
     tracing::error!(?bug, "{text} is built in; stored data may be lost");
     #[cfg(feature = "seeded-bugs")]
@@ -147,13 +187,21 @@ mod selection {
 
     /// Enables a bug in this process.
     pub fn choose(bug: Bug) {
-        CHOSEN.store(bug as u8, Ordering::Relaxed);
+        choose_number(bug as u8);
+    }
+
+    pub(super) fn choose_number(number: u8) {
+        CHOSEN.store(number, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_chosen(number: u8) -> bool {
+        CHOSEN.load(Ordering::Relaxed) == number
     }
 
     /// Returns whether this bug is enabled.
     #[must_use]
     pub fn has(bug: Bug) -> bool {
-        CHOSEN.load(Ordering::Relaxed) == bug as u8
+        is_chosen(bug as u8)
     }
 
     /// Makes every log of the process count as a follower's, for tests without Raft.
@@ -177,6 +225,11 @@ mod selection {
     #[must_use]
     #[inline(always)]
     pub const fn has(_: Bug) -> bool {
+        false
+    }
+
+    #[inline(always)]
+    pub(super) const fn is_chosen(_: u8) -> bool {
         false
     }
 

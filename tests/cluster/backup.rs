@@ -86,7 +86,7 @@ fn assert_populated(cluster: &Cluster) {
 }
 
 /// Prepares a cluster with another name, whose nodes wait to be added unless they are restored.
-fn new_cluster(builder: ClusterBuilder) -> Cluster {
+pub(crate) fn new_cluster(builder: ClusterBuilder) -> Cluster {
     let cluster = builder.prepare();
     for node in cluster.nodes() {
         cluster.edit_config(&node, |text| {
@@ -104,7 +104,7 @@ fn server(cluster: &Cluster, node: &str, args: &str) -> Command {
     server
 }
 
-fn restore(cluster: &Cluster, node: &str, backup: &Path) -> Command {
+pub(crate) fn restore(cluster: &Cluster, node: &str, backup: &Path) -> Command {
     let mut restore = server(cluster, node, "restore");
     restore.arg("--from").arg(backup);
     restore
@@ -119,7 +119,7 @@ pub(crate) fn registered(cluster: &Cluster) -> Option<Vec<Vec<String>>> {
 }
 
 /// Starts a restored name server and then a restored broker. No address of the source may be visible in between.
-fn start_restored(cluster: &Cluster, name_server: &str, broker: &str, groups: usize) {
+pub(crate) fn start_restored(cluster: &Cluster, name_server: &str, broker: &str, groups: usize) {
     cluster.start_node(name_server, None);
     wait_until("the name server responds", || {
         registered(cluster).inspect(|found| assert!(found.is_empty())).is_some()

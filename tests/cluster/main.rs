@@ -8,6 +8,7 @@ mod cluster_script;
 mod deploy;
 mod group_outage;
 mod health;
+mod kept_files;
 mod membership;
 mod messages;
 mod metadata;

@@ -43,6 +43,32 @@ fn metadata_and_rocketmq_commands() {
     check_validation(&cluster);
     check_message_commands(&cluster);
     check_settings_commands(&cluster);
+    check_retention(&cluster);
+}
+
+fn check_retention(cluster: &Cluster) {
+    let retention = |topic: &str| copies(cluster, topic, &["retention_s", "queues"]);
+    for command in [
+        "topic create -t brief --queues 2 --retention 90m --broker-group a",
+        "topic create -t brief --broker-group b",
+        "updateTopic -t %DLQ%patient -a +reserve.time=48",
+    ] {
+        cluster.admin(command).run();
+    }
+    let expected = [json!([[5_400, 2], [5_400, 2]]), json!([[172_800, 1], [172_800, 1]])];
+    assert_eq!(["brief", "%DLQ%patient"].map(retention), expected);
+    let export = file(cluster, "retention.json", &cluster.admin("exportMetadata -t -f -").run());
+    cluster.admin("topic create -t brief --retention default").run();
+    cluster.admin("topic delete -t %DLQ%patient").run();
+    assert_eq!(retention("brief"), json!([[null, 2], [null, 2]]));
+    cluster.admin("importMetadata").arg(&export).exits(0, "retention from default to 90m");
+    assert_eq!(["brief", "%DLQ%patient"].map(retention), expected);
+
+    cluster.send("brief", 1..=4);
+    let shown = cluster.admin("topic show -t brief").json();
+    let sum = |key: &str| array(&shown).iter().filter_map(|copy| copy[key].as_u64()).sum::<u64>();
+    assert!(sum("bytes") > 0 && sum("needed_messages") == 4, "{shown}");
+    cluster.admin("topic list").exits(0, "no subscriber yet");
 }
 
 fn file(cluster: &Cluster, name: &str, text: &str) -> PathBuf {

@@ -122,6 +122,9 @@ fn check_gauges(cluster: &Cluster, prometheus: &Prometheus) {
         ("count(rocketmq_storage_size_bytes > 0)", 3),
         ("count(rocketmq_storage_message_reserve_time_milliseconds > 0)", 6),
         ("count(raftmq_log_sync_duration_seconds_sum > 0)", 6),
+        ("count(raftmq_kept_bytes)", 6),
+        (r#"count(raftmq_topic_bytes{topic="invoices"} > 0)"#, 1),
+        (r#"sum(raftmq_topic_needed_messages{topic="%DLQ%failing",holder="dead_letters"})"#, 20),
         ("sum(raftmq_member_up)", 18),
         ("min(raftmq_voters)", 3),
     ]);

@@ -208,7 +208,7 @@ fn tokens_outlast_the_log_segment_of_the_restore() {
     restore(&cluster, &BROKERS, &backup);
     let new = Tokens::pending(&broker, 10);
     let first_segment = cluster.path("b1", &format!("data/broker-a/commitlog/{:020}", 0));
-    wait_until("the pending messages are relocated and the log is purged", || {
+    wait_until("the pending messages are kept and the log is purged", || {
         cluster.admin("send --topic plain").write_stdin(("x".repeat(50_000) + "\n").repeat(4)).run();
         !first_segment.exists()
     });

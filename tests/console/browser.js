@@ -263,7 +263,7 @@ const steps = {
       await page.locator(`[aria-sort="${order}"]`).waitFor();
       assert.equal(await page.locator('tbody th').first().textContent(), first);
     }
-    const rate = row(page, 'archive').locator('td').last();
+    const rate = row(page, 'archive').locator('td').nth(5);
     await rate.filter({ hasText: /^0$/ }).waitFor();
     admin('send -t archive', 'message\n'.repeat(50));
     await rate.filter({ hasText: /[1-9]/ }).waitFor();

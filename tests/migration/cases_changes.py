@@ -117,6 +117,9 @@ def changes(run: Run) -> str:
     observer = Observer(old, new)
     observer.read_only("check", "--from", old.address)
     observer.changing("start")
+    if old.is_version_5:
+        copies = new.mqadmin("--json", "topic", "show", "--topic", "orders").lines[-1]
+        expect_equal("the retention of orders on RaftMQ", {copy["retention_s"] for copy in copies}, {48 * 3600})
     observer.read_only("check", "--from", old.address)
     observer.read_only("status")
     observer.changing("move", "--topic", "orders", "--unordered")

@@ -253,7 +253,7 @@ fn increment(from: u64, changed: ChangedTopics, info: impl Fn(&Arc<Topic>) -> To
     IncrementReport { from, to, changed: present.iter().map(info).collect(), removed }
 }
 
-/// Converts a topic for reports and listings, without the offset ranges of its queues.
+/// Converts a topic for reports and listings, without its retention and the offset ranges of its queues.
 pub fn topic_info(topic: &Topic) -> TopicInfo {
     TopicInfo {
         namespace: topic.namespace.clone(),
@@ -265,7 +265,7 @@ pub fn topic_info(topic: &Topic) -> TopicInfo {
         message_type: topic.message_type,
         write_queues: topic.write_queues,
         placement: topic.placement.clone(),
-        queue_info: Vec::new(),
+        ..TopicInfo::default()
     }
 }
 

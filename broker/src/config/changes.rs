@@ -13,7 +13,7 @@ use super::convert::Kind;
 use super::{BrokerConfig, LimitsSection, RetentionSection, convert};
 
 const CHANGEABLE: &str = "`logging.level`, `retention.*`, `permission`, `auto_create_*`, `default_topic_queues`, \
-                          `delay_levels` and the `limits.*` on messages, receives and transactions";
+                          `delay_levels`, `dead_letter_reserved_s` and the `limits.*` on messages, receives and transactions";
 const RETENTION: &str = "retention.";
 
 /// The limits that requests read. The others size a listener, a buffer or a table at startup.
@@ -52,6 +52,7 @@ struct Root {
     default_topic_queues: u32,
     permission: u32,
     delay_levels: String,
+    dead_letter_reserved_s: u64,
     limits: LimitsSection,
     retention: RetentionSection,
 }
@@ -68,7 +69,7 @@ impl Changes {
             } else if is_changeable(&key) {
                 let normalize = |value: String| {
                     let changed = config.with_value(&key, &value)?;
-                    changed.retention.validate(config.log.segment_size).map_err(|error| error.to_string())?;
+                    changed.validate_retention().map_err(|error| error.to_string())?;
                     Ok::<_, String>(changed.value(&key))
                 };
                 let value = value.map(normalize).transpose()?;
@@ -124,6 +125,7 @@ impl BrokerConfig {
             default_topic_queues: self.default_topic_queues,
             permission: self.permission,
             delay_levels: self.delay_levels.clone(),
+            dead_letter_reserved_s: self.dead_letter_reserved_s,
             limits: self.limits.clone(),
             retention: self.retention.clone(),
         }
@@ -136,6 +138,7 @@ impl BrokerConfig {
             default_topic_queues,
             permission,
             delay_levels,
+            dead_letter_reserved_s,
             limits,
             retention,
         } = config_file::with_value(&self.root(), key, value)?;
@@ -145,6 +148,7 @@ impl BrokerConfig {
             default_topic_queues,
             permission,
             delay_levels,
+            dead_letter_reserved_s,
             limits,
             retention,
             ..self.clone()

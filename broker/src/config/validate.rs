@@ -1,5 +1,6 @@
 //! Validation of the broker's settings.
 
+use mq_protocol::internal::RETENTION_S_MAX;
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_runtime::host_port;
 
@@ -38,7 +39,7 @@ impl BrokerConfig {
         self.validate_groups()?;
         self.log.validate()?;
         self.disk.validate()?;
-        self.retention.validate(self.log.segment_size)?;
+        self.validate_retention()?;
         validate_consume(&self.consume)?;
         self.tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
         self.auth.validate(self.node_tls.mode).map_err(|(key, problem)| invalid(key, problem))?;
@@ -132,8 +133,15 @@ impl DiskSection {
     }
 }
 
+impl BrokerConfig {
+    pub(super) fn validate_retention(&self) -> Result<(), ConfigError> {
+        in_range("dead_letter_reserved_s", self.dead_letter_reserved_s, 0, RETENTION_S_MAX)?;
+        self.retention.validate(self.log.segment_size)
+    }
+}
+
 impl RetentionSection {
-    pub(super) fn validate(&self, segment_size: u64) -> Result<(), ConfigError> {
+    fn validate(&self, segment_size: u64) -> Result<(), ConfigError> {
         let Self {
             file_reserved_s,
             delete_when,
@@ -142,7 +150,7 @@ impl RetentionSection {
             wait_for_member_s,
             when_full: WhenFull::Refuse | WhenFull::Delete,
         } = self;
-        in_range("retention.file_reserved_s", *file_reserved_s, 1, 315_360_000)?;
+        in_range("retention.file_reserved_s", *file_reserved_s, 1, RETENTION_S_MAX)?;
         for hour in delete_when {
             in_range("retention.delete_when", (*hour).into(), 0, 23)?;
         }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 
 use super::{BrokerGroup, Groups};
-use crate::config::BrokerConfig;
+use crate::config::{BrokerConfig, MEMBER_WAIT, RetentionSection};
 use crate::model::{Error, ErrorCode};
 use crate::state::{READ, WRITE};
 
@@ -90,6 +90,14 @@ impl BrokerGroup {
     /// Returns this node's settings without the stored ones.
     pub(crate) fn configured_settings(&self) -> &BrokerConfig {
         &self.settings.configured
+    }
+
+    /// Returns whether an operator has chosen `retention.wait_for_member_s`.
+    pub(crate) fn sets_member_wait(&self) -> bool {
+        let config = self.configured_settings();
+        config.sets_member_wait
+            || config.retention.wait_for_member_s != RetentionSection::default().wait_for_member_s
+            || self.with_stored_settings(|stored| stored.contains_key(MEMBER_WAIT))
     }
 
     /// Returns the mask for the permission of each topic.

@@ -8,7 +8,10 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use mq_protocol::cluster::{QueueOffsetsRequest, QueueOffsetsResponse, TopicRouteGroup};
+use mq_protocol::cluster::{
+    ListTopicsRequest, ListTopicsResponse, QueueOffsetsRequest, QueueOffsetsResponse, TopicInfo,
+    TopicRouteGroup,
+};
 use mq_protocol::message::properties::name;
 use mq_protocol::placement::rank;
 use mq_protocol::topic_type::takes_fifo;
@@ -16,7 +19,8 @@ use mq_store::Term;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-use super::ClusterView;
+use super::{ClusterView, lookup_time};
+use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
 use crate::model::{
     BrokerError, ClientInfo, Error, ErrorCode, Message, Outcome, RequestContext, Resource, Result, Route,
@@ -27,6 +31,7 @@ use crate::state::Topic;
 /// How long a local follower may take to catch up with its leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const DELETION_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const RETENTION_LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
 const CONFIRMED_MAX: usize = 100_000;
 
 /// The broker groups of the topics without a placement whose copies were all found once, by broker group, id and
@@ -201,6 +206,39 @@ impl ClusterView {
             all.insert(key, (term, placement.clone()));
         }
         Ok(placement)
+    }
+
+    /// Returns the retention that a new copy in `own` takes from an existing one. Routes do not carry it, so this asks
+    /// the leader of a copy, and finds nothing unless that responds.
+    pub(super) async fn retention_elsewhere(
+        &self,
+        own: &str,
+        topic: &Resource,
+        deadline: Instant,
+    ) -> Option<u64> {
+        let mut others = self.copies(topic);
+        others.retain(|copy| copy.broker_group != own && !self.availability.is_down(&copy.broker_group));
+        let model = others.into_iter().max_by_key(|copy| (takes_fifo(copy.topic_type), copy.permission))?;
+        let group = model.broker_group;
+        let target = self.named_target(&group).ok()?;
+        let timeout = RETENTION_LOOKUP_TIMEOUT.min(lookup_time(deadline));
+        let cx = RequestContext::new(ClientInfo::default(), Some(timeout));
+        let Resource { namespace, name } = topic.clone();
+        let request = ListTopicsRequest { group, namespace, name, ..Default::default() };
+        let deadline = cx.respond_by();
+        let response = self.on_leader(&cx, &target, &request, |broker, _| async move {
+            broker.read_barrier(deadline).await?;
+            let view = &broker.open()?.view;
+            let copy = view
+                .topic(&topic.namespace, &topic.name)
+                .map(|known| TopicInfo { retention_s: view.topic_retention_s(&known), ..topic_info(&known) });
+            Ok(ListTopicsResponse { topics: Vec::from_iter(copy), ..Default::default() })
+        });
+        let listed = response.await.ok()?.topics;
+        listed
+            .iter()
+            .find(|copy| copy.namespace == topic.namespace && copy.name == topic.name)?
+            .own_retention_s()
     }
 
     /// Returns whether the leader of `group` responds that it does not have the topic.

@@ -207,6 +207,9 @@ impl BrokerService {
             Some(_) => None,
             None => Box::pin(self.queues_to_create(cx, request, group, term, deadline)).await?,
         };
+        if let Some(queues) = queues {
+            Box::pin(self.copy_retention(group, name, queues, term, deadline)).await?;
+        }
         let topic = group
             .require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0))
             .await?;

@@ -10,20 +10,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use mq_protocol::cluster::DigestMarkCommand;
+use mq_protocol::cluster::{DigestMarkCommand, TrimAllCommand};
 use mq_raft::{
     Apply, ApplyDeps, ApplyError, CommittedFrame, FrameResults, RetentionFloor, encode_membership,
 };
+use mq_store::seeded::ThinBug;
 use mq_store::{
     Backend, CheckpointPolicy, CheckpointRecord, DigestSource, EntryId, FRAME_HEADER_LEN, FrameKind,
-    GroupFiles, LogOffset, QueueConfig, QueueTable, StateStore, StoreError, WriteBatch,
+    GroupFiles, LogOffset, QueueConfig, QueueId, QueueOffset, QueueTable, StateStore, StoreError, WriteBatch,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::dispatch::{self, Dispatch, Rebuild};
+use super::kept_writer::KeptWriter;
 use super::keys::FAMILIES;
-use super::machine::{Effects, Machine, Skipped, Trim, Windows};
+use super::machine::{Effects, Machine, Skipped, Thin, Windows};
 use super::pointers::{OUTCOME_FAMILIES, TIMER_FAMILIES};
 use super::queue_ranges::{self, StateQueues};
 use super::records::RecordReader;
@@ -40,6 +42,7 @@ pub struct BrokerApply {
     files: Arc<GroupFiles>,
     shared: Arc<Shared>,
     dispatch: Dispatch,
+    kept_writer: KeptWriter,
     _rebuild: Rebuild,
     batch: WriteBatch,
     /// End and chain value of the newest frame applied by this process.
@@ -108,25 +111,14 @@ fn open_parts(
     (backend, queue_config): (Backend, QueueConfig),
     previous: Option<&Shared>,
 ) -> Result<(BrokerApply, Arc<Shared>), ApplyError> {
-    let ApplyDeps { log, files, dir, meta, fs, retention } = deps;
-    let store = StateStore::open(Arc::clone(&fs), &dir.join("state"), FAMILIES, backend)?;
-    store.check(&log, files.vote())?;
-    let machine = Machine::load(&store.state(), Windows::new(meta.segment_size)).map_err(apply_error)?;
-    let queues = QueueTable::open_with(Arc::clone(&fs), &dir.join("consumequeue"), queue_config)?;
-    let (state, segment_size) = (store.state(), meta.segment_size);
-    let source = StateQueues { state: Arc::downgrade(&state), log: log.clone(), segment_size };
-    let missing = queues.truncate_and_verify(&machine.tails(), &store.queue_ranges(), Arc::new(source))?;
-    let rebuild = Rebuild::start(&queues, missing)?;
-    let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
-    let (epochs, corrections) = (machine.groups.epochs.clone(), machine.corrections.clone());
-    let records = RecordReader::new(log.clone(), &state, epochs, corrections);
-    let index = dispatch::index(fs, &dir, log.clone(), records.clone(), (meta.segment_size, applied_end))?;
-    let (applied, floor) = (store.applied()?.unwrap_or_default(), machine.retained.read().floor());
+    let store = StateStore::open(Arc::clone(&deps.fs), &deps.dir.join("state"), FAMILIES, backend)?;
+    store.check(&deps.log, deps.files.vote())?;
+    let machine = Machine::load(&store.state(), Windows::new(deps.meta.segment_size)).map_err(apply_error)?;
+    let (state, applied) = (store.state(), store.applied()?.unwrap_or_default());
     machine.catalog.write().opened_at(applied.index.0);
-    if floor != LogFloor::default() {
-        index.drop_below(floor.offset);
-        retention.raise(floor.index, floor.offset);
-    }
+    let Readers { queues, records, index, rebuild, kept_writer } =
+        open_readers(&deps, &store, &machine, queue_config)?;
+    let ApplyDeps { log, files, meta, retention, .. } = deps;
     let (arrivals, topics_changed) = match previous {
         Some(previous) => (Arc::clone(&previous.arrivals), Arc::clone(&previous.topics_changed)),
         None => (Arc::default(), Arc::new(watch::Sender::new(applied.index.0))),
@@ -171,6 +163,7 @@ fn open_parts(
         files,
         shared: Arc::clone(&shared),
         dispatch: Dispatch::new(queues, arrivals),
+        kept_writer,
         _rebuild: rebuild,
         batch: WriteBatch::new(),
         last: None,
@@ -178,6 +171,48 @@ fn open_parts(
         retention,
     };
     Ok((apply, shared))
+}
+
+/// What reads messages, and the threads that write its files.
+struct Readers {
+    queues: QueueTable,
+    records: RecordReader,
+    index: mq_store::Index,
+    rebuild: Rebuild,
+    kept_writer: KeptWriter,
+}
+
+fn open_readers(
+    ApplyDeps { log, dir, meta, fs, retention, .. }: &ApplyDeps,
+    store: &StateStore,
+    machine: &Machine,
+    queue_config: QueueConfig,
+) -> Result<Readers, StoreError> {
+    let (state, segment_size) = (store.state(), meta.segment_size);
+    let (floor, is_thinned) = {
+        let retained = machine.retained.read();
+        (retained.floor(), retained.is_thinned())
+    };
+    let kept = store.open_kept_files(dir, segment_size)?;
+    kept.purge(floor.offset);
+    let queues = QueueTable::open_with(Arc::clone(fs), &dir.join("consumequeue"), queue_config)?;
+    let source =
+        StateQueues { state: Arc::downgrade(&state), log: log.clone(), kept: kept.clone(), segment_size };
+    let missing = queues.truncate_and_verify(&machine.tails(), &store.queue_ranges(), Arc::new(source))?;
+    let rebuild = Rebuild::start(&queues, missing)?;
+    let (epochs, corrections) = (machine.groups.epochs.clone(), machine.corrections.clone());
+    let records = RecordReader::new((log.clone(), kept), &state, epochs, corrections);
+    let kept_writer =
+        KeptWriter::start((log.clone(), queues.clone()), records.clone(), Arc::clone(&rebuild.health))?;
+    let applied_end = store.newest_record().map_or(LogOffset(0), |record| record.log_end);
+    let index =
+        dispatch::index(Arc::clone(fs), dir, log.clone(), records.clone(), (segment_size, applied_end))?;
+    index.drop_below(floor.offset);
+    // Raft takes the floor of a thinned log from the checkpoints.
+    if floor != LogFloor::default() && !is_thinned {
+        retention.raise(floor.index, floor.offset);
+    }
+    Ok(Readers { queues, records, index, rebuild, kept_writer })
 }
 
 fn apply_error(error: MachineError) -> ApplyError {
@@ -237,13 +272,13 @@ impl BrokerApply {
             check,
             floor,
             trims,
+            trim_all,
+            thin,
         } = std::mem::take(effects);
         self.machine.forget_queues(&*self.store.state(), &removed, &mut self.batch)?;
         self.machine.flush(&mut self.batch);
-        self.batch.set_applied(id);
         self.dispatch.append(&units)?;
-        self.store.state().write(&self.batch)?;
-        self.batch.clear();
+        self.write(id)?;
         self.dispatch.publish(&removed)?;
         let shared = &self.shared;
         if let Some(earliest) = timer {
@@ -260,11 +295,13 @@ impl BrokerApply {
             view.set_len(schedule.len());
         }
         if !trims.is_empty() {
-            self.trim(&trims, id)?;
+            let first_at = |queue, below| self.shared.queues.first_at(queue, below);
+            let accepted = self.machine.accept_trims(&trims, first_at, &mut self.batch)?;
+            self.trim(accepted, id)?;
         }
-        if let Some(floor) = floor {
-            self.purge(floor, id)?;
-        }
+        floor.map_or(Ok(()), |floor| self.purge(floor, id))?;
+        trim_all.iter().try_for_each(|command| self.trim_all(command, id))?;
+        thin.map_or(Ok(()), |thin| self.thin(&thin, id))?;
         if let Some((end, _)) = self.last {
             self.shared.index.follow(end);
         }
@@ -274,67 +311,92 @@ impl BrokerApply {
             self.shared.topics_removed.store(removed, Ordering::Release);
             self.shared.topics_changed.send_replace(id.index.0);
         }
-        for DigestMarkCommand { mark, log_from, log_to } in marks {
-            let ends = self.machine.topics().all_next();
-            let range = |(queue, next)| (queue, (self.shared.queues.range(queue).0, next));
-            let source = DigestSource {
-                index: id.index,
-                state: self.store.state(),
-                families: FAMILIES,
-                log: self.shared.log.clone(),
-                log_range: LogOffset(log_from)..log_to.map_or(LogOffset::ALL.end, LogOffset),
-                queues: Some((self.shared.queues.clone(), ends.into_iter().map(range).collect())),
-            };
-            self.shared.digests.take(&[mark], source);
-        }
+        marks.into_iter().for_each(|mark| self.digest(mark, id));
         self.dispatch.wake(&wake);
         self.shared.arrivals.wake_queues(changed_queues);
         Ok(())
     }
 
-    /// Advances queues, cursors and deliveries to the new retention floor. A crash before this second batch
-    /// is safe: a restart begins at a checkpoint, and none is taken between the two batches.
+    fn digest(&self, DigestMarkCommand { mark, log_from, log_to }: DigestMarkCommand, id: EntryId) {
+        let ends = self.machine.topics().all_next();
+        let range = |(queue, next)| (queue, (self.shared.queues.range(queue).0, next));
+        let source = DigestSource {
+            index: id.index,
+            state: self.store.state(),
+            families: FAMILIES,
+            log: self.shared.log.clone(),
+            log_range: LogOffset(log_from)..log_to.map_or(LogOffset::ALL.end, LogOffset),
+            queues: Some((self.shared.queues.clone(), ends.into_iter().map(range).collect())),
+        };
+        self.shared.digests.take_with_kept(&[mark], source, Some(&self.shared.records.kept));
+    }
+
+    /// Drops all queue entries and pins below a new retention floor.
     fn purge(&mut self, floor: LogFloor, id: EntryId) -> Result<(), ApplyError> {
-        let queues = &self.shared.queues;
-        queues.drop_below(floor.offset)?;
-        let minimums: BTreeMap<_, _> =
-            queues.queues().into_iter().map(|queue| (queue, queues.range(queue).0)).collect();
-        let mut effects = Effects::default();
-        let skipped = self.machine.raise_minimums(&minimums, &mut self.batch, &mut effects);
-        let state = self.store.state();
-        queue_ranges::drop_below(&*state, minimums.into_keys(), floor.offset, &mut self.batch)?;
+        queue_ranges::drop_unplaced(&*self.store.state(), floor.offset, &mut self.batch)?;
         self.machine.drop_below(floor.offset, &mut self.batch).map_err(apply_error)?;
-        self.batch.set_applied(id);
-        state.write(&self.batch)?;
-        self.batch.clear();
+        let queues = &self.shared.queues;
+        let trim = |queue| Ok((queue, (floor.offset, queues.first_at(queue, floor.offset)?)));
+        self.trim(queues.queues().into_iter().map(trim).collect::<Result<_, StoreError>>()?, id)?;
+        self.shared.records.kept.purge(floor.offset);
         self.shared.index.drop_below(floor.offset);
         self.retention.raise(floor.index, floor.offset);
         tracing::info!(offset = %floor.offset, index = %floor.index, "retention floor raised");
+        Ok(())
+    }
+
+    fn trim_all(&mut self, command: &TrimAllCommand, id: EntryId) -> Result<(), ApplyError> {
+        let bounds = {
+            let retained = self.machine.retained.read();
+            (retained.due_time(), retained.sealed_end())
+        };
+        let trims = self.shared.trims(&*self.store.state(), command, bounds)?.queues;
+        for (queue, (below, _)) in &trims {
+            self.machine.retained.write().released.trim(*queue, *below, &mut self.batch);
+        }
+        self.trim(trims, id)
+    }
+
+    /// Advances queues to a physical offset and a minimum each, with their cursors and deliveries. A crash before this further
+    /// batch is safe: a restart begins at a checkpoint, and none is taken between the batches of one frame.
+    fn trim(
+        &mut self,
+        trims: BTreeMap<QueueId, (LogOffset, QueueOffset)>,
+        id: EntryId,
+    ) -> Result<(), ApplyError> {
+        let (state, mut minimums, mut effects) = (self.store.state(), BTreeMap::new(), Effects::default());
+        for (queue, (below, min)) in trims {
+            self.shared.queues.raise_minimum(queue, min);
+            self.machine
+                .topics
+                .uncount(queue, queue_ranges::drop_runs(&*state, queue, below, &mut self.batch)?);
+            minimums.insert(queue, min);
+        }
+        let skipped = self.machine.raise_minimums(&minimums, &mut self.batch, &mut effects);
+        self.write(id)?;
         self.report(&skipped);
         self.dispatch.wake(&effects.wake);
         Ok(())
     }
 
-    /// Raises the minimums of single queues, in a second batch like [`Self::purge`].
-    fn trim(&mut self, trims: &[Trim], id: EntryId) -> Result<(), ApplyError> {
-        let (queues, state) = (&self.shared.queues, self.store.state());
-        let accepted = self.machine.accept_trims(
-            trims,
-            |queue, below| queues.first_at(queue, below),
-            &mut self.batch,
-        )?;
-        let (mut minimums, mut effects) = (BTreeMap::new(), Effects::default());
-        for (queue, (below, min)) in accepted {
-            queues.drop_queue_below(queue, below)?;
-            queue_ranges::drop_runs(&*state, queue, below, &mut self.batch)?;
-            minimums.insert(queue, min);
+    /// Captures what survives of the thinned segments, and hands it to the writer of kept files.
+    fn thin(&mut self, thin: &Thin, id: EntryId) -> Result<(), ApplyError> {
+        let state = self.store.state();
+        let contents =
+            self.machine.capture(thin, (&self.shared, &*state), &mut self.batch).map_err(apply_error)?;
+        self.write(id)?;
+        let floor = self.machine.retained.read().floor();
+        self.kept_writer.thin((floor.offset, floor.index), id.index, contents);
+        if ThinBug::SourceDeletedEarly.is_enabled() {
+            self.retention.raise(floor.index, floor.offset);
         }
-        let skipped = self.machine.raise_minimums(&minimums, &mut self.batch, &mut effects);
+        Ok(())
+    }
+
+    fn write(&mut self, id: EntryId) -> Result<(), StoreError> {
         self.batch.set_applied(id);
-        state.write(&self.batch)?;
+        self.store.state().write(&self.batch)?;
         self.batch.clear();
-        self.report(&skipped);
-        self.dispatch.wake(&effects.wake);
         Ok(())
     }
 
@@ -355,7 +417,12 @@ impl BrokerApply {
 
     fn checkpoint_when_due(&mut self) -> Result<(), ApplyError> {
         let Checkpoints { policy, running } = &self.checkpoints;
-        if running.as_ref().is_none_or(JoinHandle::is_finished) && policy.due_in(&self.files) {
+        if running.as_ref().is_none_or(JoinHandle::is_finished)
+            && policy.due_in(&self.files)
+            && self.shared.records.kept.is_complete()
+        {
+            // The kept files below the floor are written, and have indexes of their own.
+            self.shared.index.drop_below(self.machine.retained.read().floor().offset);
             self.join_checkpoint()?;
             self.begin_checkpoint()?;
         }
@@ -403,9 +470,7 @@ impl Apply for BrokerApply {
         let mut effects = Effects::default();
         for frame in frames {
             results.push(self.apply_frame(frame, &mut effects)?);
-            if !effects.marks.is_empty() || effects.floor.is_some() || !effects.trims.is_empty() {
-                // Every member must digest the state after exactly this frame, and frames after a raised
-                // floor or a trim must see the purged queues.
+            if effects.are_urgent() {
                 self.commit(frame.id, &mut effects)?;
             }
         }

@@ -14,10 +14,11 @@ use super::delivery::{InFlight, decode_waiting};
 use super::groups::GroupRecord;
 use super::keys::{
     CHECKS, CURSORS, DEDUP, DELAYED, EXPIRED, EXPIRED_TIMES, GATE_PREFIX, GROUPS, HALVES, HANDOVER_PREFIX,
-    IN_FLIGHT, KEPT_OFFSETS_PREFIX, LOCK_PREFIX, MEMBER_PREFIX, META, OUTCOME_TIMES, OUTCOMES, PINS,
-    PRODUCER_RESULTS, PRODUCERS, PULL_HISTORY_PREFIX, QUEUE_RANGES, QUEUES, REDRIVEN_PREFIX, RELOCATIONS,
-    REQUEST_MODE_PREFIX, SEGMENTS, SKIP_COUNT_PREFIX, SKIP_RANGE_PREFIX, SKIPPED, SUBSCRIPTION_PREFIX,
-    TIMERS, TOPICS, TRIMMED_PREFIX, UNPLACED, UNSUBSCRIBED_PREFIX,
+    IN_FLIGHT, KEPT_OFFSETS_PREFIX, KEPT_PREFIX, LOCK_PREFIX, MEMBER_PREFIX, META, OUTCOME_TIMES, OUTCOMES,
+    PINS, PRODUCER_RESULTS, PRODUCERS, PULL_HISTORY_PREFIX, QUEUE_RANGES, QUEUES, REDRIVEN_PREFIX,
+    RELOCATIONS, REQUEST_MODE_PREFIX, SEGMENTS, SKIP_COUNT_PREFIX, SKIP_RANGE_PREFIX, SKIPPED,
+    SUBSCRIPTION_PREFIX, TIMERS, TOPIC_RETENTION_PREFIX, TOPICS, TRIMMED_PREFIX, UNPLACED,
+    UNSUBSCRIBED_PREFIX,
 };
 use super::members::Member;
 use super::settings::SETTING_PREFIX;
@@ -30,6 +31,9 @@ const QUEUE: [Field; 3] = [("topic_id", 4), ("incarnation", 4), ("queue", 4)];
 const GROUP: [Field; 2] = [("group_id", 4), ("group_incarnation", 4)];
 const ITEM: [Field; 2] = [("index", 8), ("item", 4)];
 const TARGET: [Field; 6] = [QUEUE[0], QUEUE[1], QUEUE[2], ("item_offset", 8), ("size", 4), ("tag_hash", 8)];
+const SIZE: [Field; 3] = [("counted", 8), ("record_bytes", 8), ("kept_bytes", 8)];
+const SEGMENT_SIZE: [Field; 3] =
+    [("segment_counted", 8), ("segment_record_bytes", 8), ("segment_kept_bytes", 8)];
 const SENT: [Field; 5] = [QUEUE[0], QUEUE[1], QUEUE[2], ("offset", 8), ("item_offset", 8)];
 
 /// Key fields, value fields, and fields that repeat after the value.
@@ -42,7 +46,11 @@ fn layout(family: usize) -> Layout {
         GROUPS => (vec![("group_id", 4)], Vec::new(), Vec::new()),
         QUEUES => (
             QUEUE.to_vec(),
-            vec![("next", 8), ("digest", 4), ("segment_first", 8), ("segment_digest", 4), ("min", 8)],
+            [("next", 8), ("digest", 4), ("segment_first", 8), ("segment_digest", 4), ("min", 8)]
+                .into_iter()
+                .chain(SIZE)
+                .chain(SEGMENT_SIZE)
+                .collect(),
             Vec::new(),
         ),
         CURSORS => {
@@ -77,7 +85,7 @@ fn layout(family: usize) -> Layout {
         ),
         QUEUE_RANGES => (
             [&QUEUE[..], &[("segment", 8)]].concat(),
-            vec![("first", 8), ("next", 8), ("digest_before", 4), ("digest", 4)],
+            [&[("first", 8), ("next", 8), ("digest_before", 4), ("digest", 4)][..], &SIZE].concat(),
             Vec::new(),
         ),
         UNPLACED => (vec![("item_offset", 8)], Vec::new(), Vec::new()),
@@ -113,6 +121,10 @@ fn meta_layout(key: &[u8]) -> Option<(&'static str, &[u8], Layout)> {
         ("redriven", rest, [&QUEUE[..], &[("first", 8)]].concat(), vec![("next", 8)])
     } else if let Some(rest) = key.strip_prefix(TRIMMED_PREFIX) {
         ("trimmed", rest, QUEUE.to_vec(), vec![("below", 8)])
+    } else if let Some(rest) = key.strip_prefix(KEPT_PREFIX) {
+        ("kept", rest, vec![("segment", 8)], vec![("store_time", 8), ("entries", 8), ("pinned", 8)])
+    } else if let Some(rest) = key.strip_prefix(TOPIC_RETENTION_PREFIX) {
+        ("retention", rest, QUEUE[..1].to_vec(), vec![("seconds", 8)])
     } else if let Some(rest) = key.strip_prefix(UNSUBSCRIBED_PREFIX) {
         ("unsubscribed", rest, QUEUE[..2].to_vec(), vec![("next", 8)])
     } else if let Some(rest) = key.strip_prefix(SENT_BACK_PREFIX) {

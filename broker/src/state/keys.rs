@@ -18,6 +18,7 @@
 //! meta              "segment"                                 base offset of the active segment u64
 //!                   "due_time", "store_time"                  u64
 //!                   "floor"                                   physical offset u64, log index u64
+//!                   "thinned", "kept/", "retention/"          see `retention`
 //!                   "recovery_purged"                         store time u64, optional lease time u64
 //!                   "time_correction/", offset in decimal     store time u64, lease time u64
 //!                   "delayed", "outcomes", "halves", "given_up"   entry count u64
@@ -53,7 +54,7 @@
 //! - Topic and group ids are dense, start at 1 and stay bound to their names.
 //! - `queues` has exactly one row per queue of each existing topic.
 //! - `rolls` has a row per queue and sealed segment in which the queue received messages; `unplaced` has one
-//!   per message that got no queue offset. Both are purged at the retention floor, and `rolls` also by a trim.
+//!   per message that got no queue offset. `unplaced` is purged at the retention floor, and `rolls` with the queue's entries.
 //! - `cursors`, `in_flight` and `skipped` refer only to existing topics and groups. An offset in `in_flight`
 //!   is below its cursor and not below the queue's minimum offset.
 //! - `delayed` and `timers` have a row per delayed message that is neither visible nor recalled. It may refer
@@ -124,6 +125,9 @@ pub(crate) const SEGMENT: &[u8] = b"segment";
 pub(crate) const DUE_TIME: &[u8] = b"due_time";
 pub(crate) const STORE_TIME: &[u8] = b"store_time";
 pub(crate) const FLOOR: &[u8] = b"floor";
+pub(crate) const THINNED: &[u8] = b"thinned";
+pub(crate) const KEPT_PREFIX: &[u8] = b"kept/";
+pub(crate) const TOPIC_RETENTION_PREFIX: &[u8] = b"retention/";
 pub(crate) const RECOVERY_PURGED: &[u8] = b"recovery_purged";
 pub(crate) const DELAYED_COUNT: &[u8] = b"delayed";
 pub(crate) const OUTCOMES_COUNT: &[u8] = b"outcomes";

@@ -15,13 +15,14 @@ mod redrive;
 mod resources;
 mod results;
 mod send_back;
+mod thin;
 mod trim;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use mq_protocol::cluster::{DigestMarkCommand, ItemResult};
+use mq_protocol::cluster::{DigestMarkCommand, ItemResult, TrimAllCommand};
 use mq_protocol::message::{Origin, Release};
 use mq_protocol::{command, feature_level};
 use mq_store::item::{ItemView, items};
@@ -32,6 +33,7 @@ use prost::Message;
 use self::results::{
     code_only, decoded, legacy_feature_level, rejected, stored, try_decoded, undecodable, unknown,
 };
+pub(crate) use self::thin::Thin;
 pub(crate) use self::trim::Trim;
 use super::catalog::Catalog;
 use super::corrections::Corrections;
@@ -51,6 +53,7 @@ use super::redrive::Redriven;
 use super::request_modes::RequestModes;
 use super::retention::{LogFloor, Retained};
 use super::schedule::Schedule;
+use super::size::Size;
 use super::topics::Topics;
 use super::transactions::{EXPIRED_FAMILIES, HALF_FAMILIES};
 use super::types::{FrameHead, ItemId, MachineError, StoredLocation};
@@ -94,6 +97,20 @@ pub(crate) struct Effects {
     pub floor: Option<LogFloor>,
     /// Queues that must be trimmed before the next frame.
     pub trims: Vec<Trim>,
+    /// The rules by which all queues must be trimmed then.
+    pub trim_all: Vec<TrimAllCommand>,
+    /// Segments whose survivors must be captured after those trims.
+    pub thin: Option<Thin>,
+}
+
+impl Effects {
+    /// Returns whether they must take effect before the next frame. Every member must digest the state after exactly this
+    /// frame, and frames after a purge or a trim must see the purged queues.
+    pub(crate) fn are_urgent(&self) -> bool {
+        !(self.marks.is_empty() && self.trims.is_empty() && self.trim_all.is_empty())
+            || self.floor.is_some()
+            || self.thin.is_some()
+    }
 }
 
 /// Messages that were purged before a group consumed them.
@@ -350,6 +367,11 @@ impl Machine {
             }),
             command::RETENTION => try_decoded(item, |command| self.retention(&command, head, batch, effects)),
             command::TRIM => decoded(item, |command| self.trim(command, effects)),
+            command::TRIM_ALL => decoded(item, |command| {
+                effects.trim_all.push(command);
+                ItemResult::default()
+            }),
+            command::THIN => decoded(item, |command| self.thin(command, head, batch, effects)),
             command::TIME => decoded(item, |command| self.advance_due_time(command, head, batch)),
             command::SETTINGS => {
                 decoded(item, |command| self.retained.write().settings.apply(command, batch))
@@ -396,6 +418,7 @@ impl Machine {
             StoredLocation { queue, queue_offset, item_offset: unit.offset, store_time: head.store_time, at };
         match meta.release {
             Release::AtOnce => {
+                self.count(queue, Size::of(unit.size, item.body.len()));
                 effects.units.push((queue, queue_offset, unit));
                 effects.wake.insert(queue.topic_id);
             }
@@ -410,6 +433,12 @@ impl Machine {
             Origin::SendKey(key) => self.dedup.stored(&key, &location),
         }
         stored(location, false)
+    }
+
+    fn count(&mut self, queue: QueueId, size: Size) {
+        if self.feature_level >= feature_level::KEPT_FILES {
+            self.topics.count(queue, size);
+        }
     }
 
     /// Returns the result for a duplicate send, or for one that its producer sequence rules out.

@@ -5,7 +5,7 @@ use mq_protocol::message::properties::{self, name};
 use mq_protocol::message::tag::tag_hash;
 use mq_protocol::message::{MessageItem, MessagePointer, Origin, Record, Release};
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
-use mq_store::{LogOffset, QueueId, Unit};
+use mq_store::{ItemRead, LogOffset, QueueId, Unit};
 
 use super::pointers::unit_of;
 
@@ -55,4 +55,11 @@ pub(crate) fn unit(frame: LogOffset, item: &ItemView) -> Option<(QueueId, Unit)>
         command::POINTER => Some(unit_of(frame, item, &MessagePointer::parse(&item.body).ok()?)),
         _ => None,
     }
+}
+
+/// Like [`unit`], for the item that was read at `offset`.
+pub(crate) fn unit_at(offset: LogOffset, item: &ItemRead) -> Option<(QueueId, Unit)> {
+    let ItemRead { kind, flags, version, ref body, .. } = *item;
+    let header = LogOffset(offset.0 - ITEM_HEADER_LEN as u64);
+    unit(header, &ItemView { kind, flags, version, position: 0, body: body.clone() })
 }

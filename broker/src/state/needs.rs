@@ -41,7 +41,7 @@ fn trimmed_key(queue: QueueId) -> Vec<u8> {
 pub(crate) struct Released {
     /// For the topics of deleted consumer groups: the offset below which their queues await no first subscriber.
     unsubscribed: BTreeMap<TopicKey, u64>,
-    /// The physical offset below which a queue has no entry, while that is above the floor.
+    /// The physical offset below which a queue has no entry, while another queue may have one below it.
     trimmed: BTreeMap<QueueId, LogOffset>,
 }
 
@@ -75,12 +75,21 @@ impl Released {
 
     /// Returns whether a trim has dropped the queue's entry at this physical offset.
     pub(super) fn is_trimmed(&self, queue: QueueId, entry: LogOffset) -> bool {
-        self.trimmed.get(&queue).is_some_and(|below| entry < *below)
+        entry < self.trimmed_below(queue)
     }
 
-    /// Forgets the trims that the floor has caught up with.
-    pub(super) fn drop_below(&mut self, floor: LogOffset, batch: &mut WriteBatch) {
-        for (queue, _) in self.trimmed.extract_if(.., |_, below| *below <= floor) {
+    pub(super) fn trimmed_below(&self, queue: QueueId) -> LogOffset {
+        self.trimmed.get(&queue).copied().unwrap_or_default()
+    }
+
+    /// Forgets the trims up to the oldest entry of all queues, and those of deleted queues.
+    pub(super) fn drop_below(
+        &mut self,
+        start: LogOffset,
+        exists: impl Fn(QueueId) -> bool,
+        batch: &mut WriteBatch,
+    ) {
+        for (queue, _) in self.trimmed.extract_if(.., |queue, below| *below <= start || !exists(*queue)) {
             batch.delete(META, &trimmed_key(queue));
         }
     }

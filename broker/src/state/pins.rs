@@ -1,6 +1,6 @@
 //! Tracks records that retention must not purge. A pending message pins its record, as does a pointer for as
-//! long as the pointer is retained. Before its segment is purged, a pinned record is relocated by a `RELOCATE`
-//! item.
+//! long as the pointer is retained. A pinned record outlasts its segment in a kept file. Below feature level 13, a `RELOCATE` item
+//! copies it to the end of the log instead.
 //!
 //! ```text
 //! `needed`  key offset u64, holder u64   value original offset u64, log index u64, item u32, size u32
@@ -17,10 +17,11 @@
 //! - `needed` has a row per pending message, per send-back, per expired transaction, and per queued pointer whose record is
 //!   in another segment or was relocated, until the record is purged.
 //! - `moved` has a row for exactly the relocated records in `needed`.
-//! - The retention floor never passes a record pinned by a holder at or above the floor, unless that is a pointer whose queue
+//! - A `retention` command never passes a record pinned by a holder at or above the floor, unless that is a pointer whose queue
 //!   no longer has it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use mq_store::{LogOffset, QueueId, State, StoreError, WriteBatch};
@@ -31,6 +32,8 @@ use super::types::{ItemId, MachineError};
 
 const KEY_LEN: usize = 16;
 const VALUE_LEN: usize = 24;
+/// The pins that one scan reads.
+const PAGE_LEN: usize = 4_096;
 /// Holder value of a pending message.
 const PENDING: u64 = u64::MAX;
 
@@ -92,6 +95,24 @@ impl RecordPin {
     /// Returns the physical offset that the floor must pass to end the pin. No floor passes that of a pending message.
     pub(crate) fn holder(&self) -> LogOffset {
         LogOffset(self.holder)
+    }
+
+    /// Returns whether a delayed message, a half message or a send-back holds the record.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.holder & MARK != 0
+    }
+
+    /// Returns the expired transaction that this row keeps track of.
+    pub(super) fn expired(&self) -> Option<ItemId> {
+        (self.holder == self.offset.0).then_some(self.at)
+    }
+
+    /// Deletes the row of a pin that has ended. With the record's last pin, its relocation ends too.
+    pub(super) fn delete(&self, is_last: bool, batch: &mut WriteBatch) {
+        batch.delete(PINS, &self.key());
+        if is_last && self.offset != self.original_offset {
+            batch.delete(RELOCATIONS, &self.original_offset.0.to_be_bytes());
+        }
     }
 
     /// Returns whether the holder survives purging below `floor`.
@@ -211,7 +232,7 @@ impl PinnedRecords {
         Ok(())
     }
 
-    /// Pins a record for the pointer at `pointer`, unless both will be purged together.
+    /// Pins a record for the pointer at `pointer`, unless both are in one segment. Returns whether it did.
     pub(crate) fn pin_pointer(
         &mut self,
         original: LogOffset,
@@ -219,13 +240,14 @@ impl PinnedRecords {
         (queue, pointer): (Option<QueueId>, LogOffset),
         size: u32,
         batch: &mut WriteBatch,
-    ) {
+    ) -> bool {
         let apart = original.0 / self.segment_size != pointer.0 / self.segment_size;
         if apart || offset != original {
             let at =
                 queue.and_then(|queue| ItemId::decode(&mut KeyReader(&queue_key(queue)))).unwrap_or_default();
             self.set(RecordPin { offset, holder: pointer.0, original_offset: original, at, size }, batch);
         }
+        apart || offset != original
     }
 
     /// Returns the pins of records in `from..to`, in offset order.
@@ -294,15 +316,10 @@ impl PinnedRecords {
         batch: &mut WriteBatch,
     ) -> Result<Vec<ItemId>, StoreError> {
         let mut purged = Vec::new();
-        self.state.scan(PINS, &[], Some(&key(floor, 0)), &mut |stored, value| {
-            batch.delete(PINS, stored);
-            if let Some(pin) = RecordPin::decode(stored, value) {
-                if pin.offset != pin.original_offset {
-                    batch.delete(RELOCATIONS, &pin.original_offset.0.to_be_bytes());
-                }
-                purged.extend((pin.holder == pin.offset.0).then_some(pin.at));
-            }
-            true
+        for_each_pinned(&*self.state, LogOffset(0)..floor, &mut |pins| {
+            pins.iter().for_each(|pin| pin.delete(true, batch));
+            purged.extend(pins.iter().filter_map(RecordPin::expired));
+            Ok(())
         })?;
         Ok(purged)
     }
@@ -312,6 +329,39 @@ impl PinnedRecords {
         self.overlay.clear();
         self.overlay_moved.clear();
     }
+}
+
+/// Visits all pins of each record in a range, in order. `visit` may read the state. Blocks on disk I/O.
+pub(super) fn for_each_pinned(
+    state: &dyn State,
+    Range { mut start, end }: Range<LogOffset>,
+    visit: &mut dyn FnMut(&[RecordPin]) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    while start < end {
+        let (mut page, mut next) = (Vec::<RecordPin>::new(), Some(end));
+        state.scan(PINS, &key(start, 0), Some(&key(end, 0)), &mut |stored, value| {
+            let pin = RecordPin::decode(stored, value);
+            let fits = |pin: &RecordPin| page.len() < PAGE_LEN || page[page.len() - 1].offset == pin.offset;
+            match pin.filter(fits) {
+                Some(pin) => page.push(pin),
+                None => next = pin.map(|pin| pin.offset),
+            }
+            next == Some(end)
+        })?;
+        start = next.ok_or_else(|| StoreError::corrupt("state".as_ref(), 0, "a pin", "other bytes"))?;
+        page.chunk_by(|one, other| one.offset == other.offset).try_for_each(&mut *visit)?;
+    }
+    Ok(())
+}
+
+/// Returns the id of the pending message or expired transaction whose record is at `offset`. Blocks on disk I/O.
+pub(crate) fn pending_id(state: &dyn State, offset: LogOffset) -> Result<Option<ItemId>, StoreError> {
+    for key in [key(offset, PENDING), key(offset, offset.0)] {
+        if let Some(value) = state.get(PINS, &key)? {
+            return Ok(RecordPin::decode(&key, &value).map(|pin| pin.at));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the current offset of a relocated record, according to the applied state. Blocks on disk I/O.

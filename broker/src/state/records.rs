@@ -1,4 +1,4 @@
-//! Reads log items by their original physical offset, following relocations.
+//! Reads log items by their original physical offset, from the log or a kept file, and following relocations.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -6,6 +6,8 @@ use std::sync::{Arc, Weak};
 use mq_protocol::command;
 use mq_protocol::message::Relocation;
 use mq_store::commit_log::ReadHint;
+use mq_store::kept::KeptFiles;
+use mq_store::seeded::ThinBug;
 use mq_store::{CommitLog, ItemRead, LogOffset, State, StoreError};
 
 use super::corrections::Corrections;
@@ -16,6 +18,7 @@ use super::pins::moved_to;
 #[derive(Clone)]
 pub(crate) struct RecordReader {
     log: CommitLog,
+    pub kept: KeptFiles,
     /// Weak, so that a stale reader cannot keep RocksDB open when the group is reopened.
     state: Weak<dyn State>,
     pub epochs: Epochs,
@@ -30,12 +33,12 @@ impl fmt::Debug for RecordReader {
 
 impl RecordReader {
     pub(crate) fn new(
-        log: CommitLog,
+        (log, kept): (CommitLog, KeptFiles),
         state: &Arc<dyn State>,
         epochs: Epochs,
         corrections: Corrections,
     ) -> Self {
-        Self { log, state: Arc::downgrade(state), epochs, corrections }
+        Self { log, kept, state: Arc::downgrade(state), epochs, corrections }
     }
 
     /// Returns the item if it is cached in memory at its original offset.
@@ -45,15 +48,32 @@ impl RecordReader {
 
     /// Returns the item, or `None` if it was purged. Blocks on disk I/O.
     pub(crate) fn read(&self, original: LogOffset) -> Result<Option<ItemRead>, StoreError> {
+        self.find(original, |offset| self.log.read_item(offset).map(Some))
+    }
+
+    /// Like [`Self::read`], for an untrusted offset: finding no item there is not corruption.
+    pub(crate) fn probe(&self, original: LogOffset) -> Result<Option<ItemRead>, StoreError> {
+        self.find(original, |offset| self.log.item_at(offset))
+    }
+
+    fn find(
+        &self,
+        original: LogOffset,
+        from_log: impl Fn(LogOffset) -> Result<Option<ItemRead>, StoreError>,
+    ) -> Result<Option<ItemRead>, StoreError> {
         // The original copy is valid until it is purged.
         let mut offset = original;
         loop {
-            let error = match self.log.read_item(offset) {
-                Ok(item) => return Ok(Some(self.restore(original, item))),
-                Err(error) => error,
+            let found = match from_log(offset) {
+                // Checked afterwards, because the segment may be deleted during the read.
+                Ok(None) | Err(_) if offset < self.log.physical_start() => match self.kept.read(offset) {
+                    Err(_) if ThinBug::UnreadableIsPurged.is_enabled() => None,
+                    kept => kept?,
+                },
+                found => return Ok(found?.map(|item| self.restore(original, item))),
             };
-            if offset >= self.log.physical_start() {
-                return Err(error);
+            if let Some(item) = found {
+                return Ok(Some(self.restore(original, item)));
             }
             let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
             // Relocation only increases the offset, so the loop terminates.
@@ -62,18 +82,6 @@ impl RecordReader {
                 _ => return Ok(None),
             }
         }
-    }
-
-    /// Like [`Self::read`], for an untrusted offset: finding no item there is not corruption.
-    pub(crate) fn probe(&self, original: LogOffset) -> Result<Option<ItemRead>, StoreError> {
-        let mut found = self.log.item_at(original)?;
-        if found.is_none() && original < self.log.physical_start() {
-            let state = self.state.upgrade().ok_or(StoreError::Stopped)?;
-            if let Some(offset) = moved_to(&*state, original)? {
-                found = self.log.item_at(offset)?;
-            }
-        }
-        Ok(found.map(|item| self.restore(original, item)))
     }
 
     fn restore(&self, original: LogOffset, item: ItemRead) -> ItemRead {

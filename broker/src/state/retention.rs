@@ -1,8 +1,15 @@
 //! Retention state: segment boundaries, the retention floor and the due time by which segments age.
 //!
+//! ```text
+//! rows of `meta`    key "thinned"                  value the floor before the first `thin` command u64       big-endian
+//!                   key "kept/", segment u64       value last store time u64, queue entries u64, pinned records u64
+//!                   key "retention/", topic u32    value seconds u64
+//! ```
+//!
 //! Invariants:
-//! - The floor is a segment base. Only a `retention` command raises it, identically on all members.
+//! - The floor is a segment base. Only a `retention` or `thin` command raises it, identically on all members.
 //! - Every sealed segment at or above the floor is recorded with its last index and last store time.
+//! - Every segment below it that has a queue entry or a pinned record is recorded as kept.
 //! - The floor never decreases. Only a correction of store time lowers the times.
 
 use std::collections::BTreeMap;
@@ -10,15 +17,18 @@ use std::collections::BTreeMap;
 use mq_protocol::cluster::{RetentionCommand, item_result::Code};
 use mq_store::{LogIndex, LogOffset, State, WriteBatch};
 
-use super::keys::{CorruptState, DUE_TIME, FLOOR, KeyReader, META, SEGMENTS, STORE_TIME};
+use super::keys::{
+    CorruptState, DUE_TIME, FLOOR, KEPT_PREFIX, KeyReader, META, SEGMENTS, STORE_TIME, THINNED,
+    TOPIC_RETENTION_PREFIX,
+};
 use super::needs::Released;
 use super::settings::StoredSettings;
-use super::types::{FrameHead, MachineError, load_family};
+use super::types::{FrameHead, MachineError, load_family, load_prefix};
 
 /// The replicated start of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogFloor {
-    /// First byte that is not purged.
+    /// First byte that the log has. Kept files may have older messages.
     pub offset: LogOffset,
     /// Last entry below it.
     pub index: LogIndex,
@@ -37,13 +47,46 @@ pub struct SealedSegment {
     pub store_time: u64,
 }
 
-/// The state behind `retention` and `time` commands.
+/// What a kept file is written for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    pub entries: u64,
+    pub pinned: u64,
+}
+
+/// A segment below the floor that has a kept file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct KeptSegment {
+    store_time: u64,
+    /// As of the file's generation.
+    counts: Counts,
+}
+
+fn kept_key(segment: u64) -> Vec<u8> {
+    [KEPT_PREFIX, &segment.to_be_bytes()].concat()
+}
+
+impl KeptSegment {
+    fn put(self, segment: u64, batch: &mut WriteBatch) {
+        let value = [self.store_time, self.counts.entries, self.counts.pinned].map(u64::to_be_bytes).concat();
+        batch.put(META, &kept_key(segment), &value);
+    }
+}
+
+/// The state behind `retention`, `thin` and `time` commands.
 #[derive(Debug, Default)]
 pub(crate) struct Retained {
     segment_size: u64,
     floor: LogFloor,
     /// Last index and store time, by segment base.
     segments: BTreeMap<u64, (u64, u64)>,
+    kept: BTreeMap<u64, KeptSegment>,
+    /// The floor before the first thinning.
+    thinned_from: Option<LogOffset>,
+    /// See [`Self::start`].
+    start: LogOffset,
+    /// The topics that have their own retention, in seconds.
+    topics: BTreeMap<u32, u64>,
     due_time: u64,
     /// Store time of the newest message; `written` is the value last flushed.
     store_time: u64,
@@ -68,6 +111,20 @@ impl Retained {
             loaded.floor = LogFloor { offset: LogOffset(offset), index: LogIndex(index) };
         }
         load_family(state, SEGMENTS, |key, value| loaded.load_segment(key, value))?;
+        if let Some(value) = state.get(META, THINNED)? {
+            loaded.thinned_from = Some(LogOffset(KeyReader(&value).u64().ok_or(CorruptState::new(META))?));
+        }
+        load_prefix(state, META, KEPT_PREFIX, |key, value| {
+            let mut value = KeyReader(value);
+            let (store_time, counts) = (value.u64()?, Counts { entries: value.u64()?, pinned: value.u64()? });
+            loaded.kept.insert(KeyReader(key).u64()?, KeptSegment { store_time, counts });
+            Some(())
+        })?;
+        load_prefix(state, META, TOPIC_RETENTION_PREFIX, |key, value| {
+            loaded.topics.insert(KeyReader(key).u32()?, KeyReader(value).u64()?);
+            Some(())
+        })?;
+        loaded.update_start();
         Ok(loaded)
     }
 
@@ -121,17 +178,86 @@ impl Retained {
             *store_time = time;
             batch.put(SEGMENTS, &base.to_be_bytes(), &pair(*last, time));
         }
+        for (base, kept) in self.kept.iter_mut().filter(|(_, kept)| kept.store_time > time) {
+            kept.store_time = time;
+            kept.put(*base, batch);
+        }
         true
     }
 
-    /// Raises the floor and returns it, or `None` if it is already that high.
+    /// Raises the floor and returns it, or `None` if it is already that high. Nothing below it is kept.
     pub(crate) fn command(
         &mut self,
         command: &RetentionCommand,
         batch: &mut WriteBatch,
     ) -> Result<Option<LogFloor>, Code> {
-        if command.offset <= self.floor.offset.0 {
+        if self.raise(command, batch)?.is_empty() {
             return Ok(None);
+        }
+        let start = self.update_start();
+        self.released.drop_below(start, |_| true, batch);
+        Ok(Some(self.floor))
+    }
+
+    /// Raises the floor, and returns the segments that it passes. They count as kept until [`Self::keep`] has decided.
+    pub(super) fn thin(
+        &mut self,
+        command: &RetentionCommand,
+        batch: &mut WriteBatch,
+    ) -> Result<Vec<LogOffset>, Code> {
+        let before = self.floor.offset;
+        let passed = self.raise(command, batch)?;
+        if self.thinned_from.is_none() {
+            self.thinned_from = Some(before);
+            batch.put(META, THINNED, &before.0.to_be_bytes());
+        }
+        for (base, (_, store_time)) in &passed {
+            self.kept.insert(*base, KeptSegment { store_time: *store_time, counts: Counts::default() });
+        }
+        Ok(passed.into_keys().map(LogOffset).collect())
+    }
+
+    /// Records what a kept segment still holds, or forgets it if that is nothing.
+    pub(super) fn keep(&mut self, segment: LogOffset, counts: Counts, batch: &mut WriteBatch) {
+        if counts == Counts::default() {
+            self.kept.remove(&segment.0);
+            batch.delete(META, &kept_key(segment.0));
+        } else if let Some(kept) = self.kept.get_mut(&segment.0) {
+            kept.counts = counts;
+            kept.put(segment.0, batch);
+        }
+    }
+
+    /// Recomputes and returns [`Self::start`].
+    pub(super) fn update_start(&mut self) -> LogOffset {
+        let oldest = self.kept.iter().find(|(_, kept)| kept.counts.entries > 0);
+        self.start = oldest.map_or(self.floor.offset, |(base, _)| LogOffset(*base));
+        self.start
+    }
+
+    /// Sets a topic's own retention, or removes it with 0. Returns whether that changed it.
+    pub(super) fn set_topic_retention(
+        &mut self,
+        topic_id: u32,
+        seconds: u64,
+        batch: &mut WriteBatch,
+    ) -> bool {
+        let key = [TOPIC_RETENTION_PREFIX, &topic_id.to_be_bytes()].concat();
+        if seconds == 0 {
+            return self.topics.remove(&topic_id).inspect(|_| batch.delete(META, &key)).is_some();
+        }
+        batch.put(META, &key, &seconds.to_be_bytes());
+        self.topics.insert(topic_id, seconds) != Some(seconds)
+    }
+
+    /// Returns the last index and store time of the segments that the new floor passes.
+    fn raise(
+        &mut self,
+        command: &RetentionCommand,
+        batch: &mut WriteBatch,
+    ) -> Result<BTreeMap<u64, (u64, u64)>, Code> {
+        if command.offset <= self.floor.offset.0 {
+            return Ok(BTreeMap::new());
         }
         let below = self.segments.range(..command.offset).next_back();
         let known = below.is_some_and(|(base, (last, _))| {
@@ -140,14 +266,12 @@ impl Retained {
         if !known {
             return Err(Code::Invalid);
         }
-        let kept = self.segments.split_off(&command.offset);
-        for base in std::mem::replace(&mut self.segments, kept).into_keys() {
-            batch.delete(SEGMENTS, &base.to_be_bytes());
-        }
+        let remaining = self.segments.split_off(&command.offset);
+        let passed = std::mem::replace(&mut self.segments, remaining);
+        passed.keys().for_each(|base| batch.delete(SEGMENTS, &base.to_be_bytes()));
         self.floor = LogFloor { offset: LogOffset(command.offset), index: LogIndex(command.index) };
         batch.put(META, FLOOR, &pair(command.offset, command.index));
-        self.released.drop_below(self.floor.offset, batch);
-        Ok(Some(self.floor))
+        Ok(passed)
     }
 
     /// Returns whether a sealed segment above the floor ends at `offset`.
@@ -159,8 +283,52 @@ impl Retained {
         self.floor
     }
 
-    pub(crate) fn store_time(&self) -> u64 {
-        self.store_time
+    pub(crate) fn is_thinned(&self) -> bool {
+        self.thinned_from.is_some()
+    }
+
+    /// Returns the offset below which the floor has dropped all records that were not relocated.
+    pub(crate) fn purged(&self) -> LogOffset {
+        self.thinned_from.unwrap_or(self.floor.offset)
+    }
+
+    /// Returns the offset below which no queue has an entry.
+    pub(crate) fn start(&self) -> LogOffset {
+        self.start
+    }
+
+    /// Returns the end of the last sealed segment.
+    pub(super) fn sealed_end(&self) -> LogOffset {
+        self.segments.keys().next_back().map_or(self.floor.offset, |base| LogOffset(base + self.segment_size))
+    }
+
+    /// Returns a topic's own retention in seconds, or 0.
+    pub(crate) fn topic_retention_s(&self, topic_id: u32) -> u64 {
+        self.topics.get(&topic_id).copied().unwrap_or(0)
+    }
+
+    /// Returns what the file of a kept segment was written for.
+    pub(crate) fn counts(&self, segment: LogOffset) -> Option<Counts> {
+        self.kept.get(&segment.0).map(|kept| kept.counts)
+    }
+
+    /// Returns the segments that have kept files, oldest first. No member needs their log entries.
+    pub(crate) fn kept_segments(&self) -> Vec<SealedSegment> {
+        self.kept.iter().map(|(base, kept)| self.segment(*base, (0, kept.store_time))).collect()
+    }
+
+    fn segment(&self, base: u64, (last, store_time): (u64, u64)) -> SealedSegment {
+        SealedSegment {
+            base: LogOffset(base),
+            end: LogOffset(base + self.segment_size),
+            last: LogIndex(last),
+            store_time,
+        }
+    }
+
+    /// Describes the open segment as if it were sealed now. A lagging member delays its purge, but not the seal.
+    pub(crate) fn open_segment(&self) -> SealedSegment {
+        self.segment(self.sealed_end().0, (0, self.store_time))
     }
 
     pub(crate) fn due_time(&self) -> u64 {
@@ -169,13 +337,7 @@ impl Retained {
 
     /// Returns the sealed segments above the floor, oldest first.
     pub(crate) fn segments(&self) -> Vec<SealedSegment> {
-        let segment = |(base, (last, store_time)): (&u64, &(u64, u64))| SealedSegment {
-            base: LogOffset(*base),
-            end: LogOffset(base + self.segment_size),
-            last: LogIndex(*last),
-            store_time: *store_time,
-        };
-        self.segments.iter().map(segment).collect()
+        self.segments.iter().map(|(base, ends)| self.segment(*base, *ends)).collect()
     }
 }
 

@@ -14,6 +14,7 @@ use prost::Message;
 
 use super::catalog::{READ, Topic, WRITE, full_name};
 use super::keys::{KeyReader, QUEUES, TOPICS, queue_key};
+use super::size::Size;
 use super::types::{MachineError, load_family};
 
 pub use mq_protocol::placement::DEFAULT_QUEUES;
@@ -156,8 +157,7 @@ impl Topics {
 
     /// Raises a queue's minimum offset, returning the old one if it changed.
     pub(crate) fn raise(&mut self, queue: QueueId, min: u64, batch: &mut WriteBatch) -> Option<u64> {
-        let entry = self.get_mut(queue.topic_id, queue.incarnation)?;
-        let tail = entry.next.get_mut(queue.queue as usize)?;
+        let tail = self.tail_mut(queue)?;
         let (before, min) = (tail.min, min.min(tail.next));
         if min <= before {
             return None;
@@ -165,6 +165,25 @@ impl Topics {
         tail.min = min;
         batch.put(QUEUES, &queue_key(queue), &tail.encode());
         Some(before)
+    }
+
+    /// Adds the entry that was just assigned to its queue's size.
+    pub(crate) fn count(&mut self, queue: QueueId, size: Size) {
+        if let Some(tail) = self.tail_mut(queue) {
+            tail.size += size;
+            tail.run_size += size;
+        }
+    }
+
+    /// Subtracts dropped runs from their queue's size. Raising its minimum stores that.
+    pub(crate) fn uncount(&mut self, queue: QueueId, size: Size) {
+        if let Some(tail) = self.tail_mut(queue) {
+            tail.size -= size;
+        }
+    }
+
+    fn tail_mut(&mut self, queue: QueueId) -> Option<&mut QueueTail> {
+        self.get_mut(queue.topic_id, queue.incarnation)?.next.get_mut(queue.queue as usize)
     }
 
     /// Returns the next offset of every queue.
@@ -190,7 +209,7 @@ impl Topics {
     }
 
     /// Closes and returns the non-empty runs of the sealed `segment`, and starts new ones.
-    pub(crate) fn roll(&mut self, segment: LogOffset) -> Vec<QueueRun> {
+    pub(crate) fn roll(&mut self, segment: LogOffset) -> Vec<(QueueRun, Size)> {
         let mut runs = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.living) {
             let Topic { id, incarnation, .. } = *entry.topic;
@@ -198,7 +217,10 @@ impl Topics {
                 if tail.rolled == tail.next {
                     continue;
                 }
-                runs.push(tail.run(QueueId::new(id, incarnation, queue), segment));
+                runs.push((
+                    tail.run(QueueId::new(id, incarnation, queue), segment),
+                    std::mem::take(&mut tail.run_size),
+                ));
                 (tail.rolled, tail.rolled_digest) = (tail.next, tail.digest);
                 if !std::mem::replace(&mut tail.dirty, true) {
                     self.dirty.push((id, queue));
@@ -226,8 +248,7 @@ impl Topics {
 
     /// Like [`Topics::assign`], for a message accepted earlier: the topic need not be writable.
     pub(crate) fn assign_to(&mut self, queue: QueueId, unit: &Unit) -> Result<QueueOffset, Code> {
-        let entry = self.get_mut(queue.topic_id, queue.incarnation).ok_or(Code::UnknownTopic)?;
-        let tail = entry.next.get_mut(queue.queue as usize).ok_or(Code::UnknownTopic)?;
+        let tail = self.tail_mut(queue).ok_or(Code::UnknownTopic)?;
         let offset = QueueOffset(tail.next);
         tail.next += 1;
         tail.digest = running_digest(tail.digest, unit);
@@ -458,27 +479,35 @@ struct QueueTail {
     rolled_digest: u32,
     /// First offset that is not purged.
     min: u64,
+    /// Of the entries from `min` on, and from `rolled` on.
+    size: Size,
+    run_size: Size,
     /// Not in the store yet.
     dirty: bool,
 }
 
 impl QueueTail {
-    /// Encodes next u64, digest u32, rolled u64, rolled digest u32, min u64.
-    fn encode(&self) -> [u8; 32] {
-        let mut bytes = [0; 32];
-        bytes[..8].copy_from_slice(&self.next.to_be_bytes());
-        bytes[8..12].copy_from_slice(&self.digest.to_be_bytes());
-        bytes[12..20].copy_from_slice(&self.rolled.to_be_bytes());
-        bytes[20..24].copy_from_slice(&self.rolled_digest.to_be_bytes());
-        bytes[24..].copy_from_slice(&self.min.to_be_bytes());
+    /// Encodes next u64, digest u32, rolled u64, rolled digest u32, min u64, and both sizes unless they are zero.
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(80);
+        bytes.extend(self.next.to_be_bytes());
+        bytes.extend(self.digest.to_be_bytes());
+        bytes.extend(self.rolled.to_be_bytes());
+        bytes.extend(self.rolled_digest.to_be_bytes());
+        bytes.extend(self.min.to_be_bytes());
+        if self.size.entries > 0 {
+            bytes.extend(self.size.encode());
+            bytes.extend(self.run_size.encode());
+        }
         bytes
     }
 
     fn decode(mut reader: KeyReader<'_>) -> Option<Self> {
         let (next, digest) = (reader.u64()?, reader.u32()?);
         let (rolled, rolled_digest, min) = (reader.u64()?, reader.u32()?, reader.u64()?);
+        let (size, run_size) = (Size::decode(&mut reader)?, Size::decode(&mut reader)?);
         let valid = reader.rest().is_empty() && rolled <= next && min <= next;
-        valid.then_some(Self { next, digest, rolled, rolled_digest, min, dirty: false })
+        valid.then_some(Self { next, digest, rolled, rolled_digest, min, size, run_size, dirty: false })
     }
 
     fn run(&self, id: QueueId, segment: LogOffset) -> QueueRun {
@@ -494,6 +523,11 @@ impl QueueTail {
 }
 
 /// Decodes a queue's newest run from its value in family `queues`.
-pub(crate) fn tail_of(id: QueueId, value: &[u8], segment: LogOffset) -> Option<QueueRun> {
-    QueueTail::decode(KeyReader(value)).map(|tail| tail.run(id, segment))
+pub(crate) fn tail_of(id: QueueId, value: &[u8], segment: LogOffset) -> Option<(QueueRun, Size)> {
+    QueueTail::decode(KeyReader(value)).map(|tail| (tail.run(id, segment), tail.run_size))
+}
+
+/// Decodes the size of a whole queue from its value in family `queues`.
+pub(super) fn size_of(value: &[u8]) -> Option<Size> {
+    QueueTail::decode(KeyReader(value)).map(|tail| tail.size)
 }

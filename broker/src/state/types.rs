@@ -31,7 +31,7 @@ pub(super) fn load_prefix(
 }
 
 /// Header of the frame being applied.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHead {
     pub index: u64,
     pub offset: LogOffset,

@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use mq_node::health::TaskHealth;
 use mq_protocol::cluster::{SkippedMessages, SubscriptionState};
 use mq_protocol::names::resource_key;
 use mq_store::{
-    CommitLog, DigestReport, Digests, EntryId, Index, LogOffset, QueueId, QueueOffset, QueueTable, StoreError,
+    CommitLog, DigestReport, Digests, EntryId, Index, LogOffset, QueueId, QueueOffset, QueueTable, State,
+    StoreError,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -45,7 +47,7 @@ pub(crate) struct Shared {
     /// Its length is not maintained.
     pub outcomes: ScheduleView,
     pub queues: QueueTable,
-    /// Failures of the background rebuild of `queues`.
+    /// Failures of the threads that rebuild `queues` and write kept files.
     pub rebuild: Arc<TaskHealth>,
     pub index: Index,
     pub catalog: Arc<RwLock<Catalog>>,
@@ -83,6 +85,31 @@ impl Shared {
     /// Returns the topic of a queue, unless that incarnation was deleted.
     pub(crate) fn topic_of(&self, queue: QueueId) -> Option<Arc<Topic>> {
         self.catalog.read().topic_by_id(queue.topic_id).filter(|topic| topic.incarnation == queue.incarnation)
+    }
+
+    /// Reads the applied state. Blocks on disk I/O.
+    pub(crate) fn with_state<T>(
+        &self,
+        read: impl FnOnce(&dyn State) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        self.timers.with_state(read)
+    }
+
+    /// Like [`Index::find`], and continues in the kept files.
+    pub(crate) fn find_key(
+        &self,
+        hash: u64,
+        seconds: (u32, u32),
+        deadline: Instant,
+        visit: &mut dyn FnMut(LogOffset) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
+        // For a while, a thinned segment has both indexes.
+        let mut below = Some(LogOffset(u64::MAX));
+        self.index.find(hash, seconds, deadline, &mut |offset| {
+            below = visit(offset)?.then_some(offset);
+            Ok(below.is_some())
+        })?;
+        below.map_or(Ok(()), |below| self.records.kept.find((hash, seconds), below, deadline, visit))
     }
 
     fn is_held(&self, pin: &RecordPin) -> bool {
@@ -203,7 +230,7 @@ impl StateView {
         key: &ProgressKey,
         now: u64,
     ) -> Result<Option<(String, u32)>, StoreError> {
-        self.shared().timers.with_state(|state| locks::holder(state, key, now))
+        self.shared().with_state(|state| locks::holder(state, key, now))
     }
 
     /// Returns the minimum and next offset of a queue, as visible to consumers.
@@ -274,9 +301,14 @@ impl StateView {
         self.shared().retained.read().segments()
     }
 
-    /// Returns the store time of the newest message.
-    pub(crate) fn newest_store_time(&self) -> u64 {
-        self.shared().retained.read().store_time()
+    /// Returns a topic's own retention in seconds, or 0.
+    pub(crate) fn topic_retention_s(&self, topic: &Topic) -> u64 {
+        self.shared().retained.read().topic_retention_s(topic.id)
+    }
+
+    /// Returns the size of this member's kept files.
+    pub(crate) fn kept_bytes(&self) -> u64 {
+        self.shared().records.kept.bytes()
     }
 
     /// Returns, per group and topic, the number of messages purged before they were consumed.
@@ -299,11 +331,11 @@ impl StateView {
 
     /// Returns whether retention has dropped a topic's queue entries at a physical offset, in any of its queues.
     pub(crate) fn is_purged(&self, topic: &Topic, offset: LogOffset) -> bool {
-        let (floor, shared) = (self.floor().offset, self.shared());
+        let shared = self.shared();
         let retained = shared.retained.read();
         let is_trimmed =
             |queue| retained.released.is_trimmed(QueueId::new(topic.id, topic.incarnation, queue), offset);
-        offset < floor || (0..topic.queues).any(is_trimmed)
+        offset < retained.start() || (0..topic.queues).any(is_trimmed)
     }
 
     /// Returns whether the feature level has durable subscriptions.
@@ -359,7 +391,7 @@ impl StateView {
         max: usize,
     ) -> Result<Vec<RecordPin>, StoreError> {
         let shared = self.shared();
-        shared.timers.with_state(|state| pins_between(state, (from, to), max, |pin| shared.is_held(pin)))
+        shared.with_state(|state| pins_between(state, (from, to), max, |pin| shared.is_held(pin)))
     }
 
     /// Returns the offset that a deleted consumer group has kept in a queue, until its successor subscribes.

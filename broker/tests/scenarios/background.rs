@@ -4,9 +4,9 @@ use mq_broker::Config;
 use mq_protocol::cluster::{GetStatusRequest, PutSubscriptionGroupRequest};
 use mq_protocol::v2::{self, MessageType};
 
-use crate::delay::{delayed, now_ms, recall};
+use crate::delay::{delayed, now_ms};
 use crate::support::{
-    Client, Cluster, OK, admin, admin_request, code, message, put_topic, receive, stored, wait_until,
+    Client, Cluster, OK, admin, admin_request, message, put_topic, receive, stored, wait_until,
 };
 
 async fn started(edit: impl Fn(&mut Config)) -> (Cluster, Config, Client) {
@@ -69,32 +69,25 @@ async fn last_attempts_that_expire_together_all_become_dead_letters() {
     cluster.stop().await;
 }
 
-/// The largest message that fits a frame does not fit with the header of a relocation.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_task_that_keeps_failing_is_a_health_failure_until_it_succeeds() {
     let (mut cluster, config, client) = started(|config| {
-        (config.log.segment_size, config.limits.body_bytes_max) = (64 << 10, 32 << 10);
+        config.log.segment_size = 64 << 10;
         (config.retention.file_reserved_s, config.retention.delete_when) = (1, Vec::new());
         config.retention.clean_interval_ms = 200;
     })
     .await;
     put_topic(&config, "delays", MessageType::Delay).await;
-    let mut handle = String::new();
-    for size in (0..32 << 10).rev().step_by(8) {
-        let largest = v2::Message { body: vec![0; size].into(), ..delayed("delays", now_ms() + 3_600_000) };
-        let response = client.send(largest).await;
-        if code(&response.status) == OK {
-            handle.clone_from(&response.entries[0].recall_handle);
-            break;
-        }
-    }
+    let obstacle = config.data.join("broker-a/kept");
+    std::os::unix::fs::symlink("/dev/null", &obstacle).expect("a link");
+    client.store(delayed("delays", now_ms() + 3_600_000)).await;
     for _ in 0..24 {
         client.store(message("t", vec![0; 8 << 10])).await;
     }
     wait_until("the failure is reported", async || !failures(&config).await.is_empty()).await;
     let text = failures(&config).await;
-    assert!(["broker-a", "purge", "log.frame_limit"].iter().all(|part| text.contains(part)), "{text}");
-    assert_eq!(code(&recall(&client, "delays", &handle).await.status), OK);
+    assert!(["broker-a", "write a kept file"].iter().all(|part| text.contains(part)), "{text}");
+    std::fs::remove_file(obstacle).expect("removed");
     wait_until("the failure ends", async || failures(&config).await.is_empty()).await;
     cluster.stop().await;
 }

@@ -51,7 +51,9 @@ fn spawn_with_config(mut command: Command, config: &Config) -> ChildGuard {
     let config = Config { metrics_listen: any_port(), admin_listen: any_port(), ..config.clone() };
     let file = config.data.with_extension("toml");
     let mut out = std::fs::File::options().create_new(true).write(true).open(&file).expect("a file");
-    out.write_all(toml::to_string(&config).expect("settings").as_bytes()).expect("written");
+    // A value that is set differs from the default.
+    let settings = toml::to_string(&config).expect("settings").replace("wait_for_member_s = 86400\n", "");
+    out.write_all(settings.as_bytes()).expect("written");
     ChildGuard(
         command.arg("--config").arg(file).stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("spawns"),
     )

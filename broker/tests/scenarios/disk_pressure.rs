@@ -97,7 +97,7 @@ impl Log {
         ids
     }
 
-    async fn start_redrive(&self, ids: &BTreeSet<String>) {
+    pub async fn start_redrive(&self, ids: &BTreeSet<String>) {
         let message_ids = ids.iter().cloned().collect();
         let request =
             RedriveDeadLettersRequest { consumer_group: "g".into(), message_ids, ..Default::default() };
@@ -120,7 +120,13 @@ impl Log {
         wait_until("the segments are deleted", async || self.segments().await.1 >= count).await;
     }
 
-    async fn clean(&self) -> DeleteExpiredCommitLogResponse {
+    /// Seals the open segment, whose pointers may hold kept records, and waits until the kept files are deleted.
+    pub async fn wait_until_nothing_is_kept(&self) {
+        self.consume("g", "bulk", self.fill_bulk(1).await).await;
+        wait_until("the kept files are deleted", async || status(&self.config).await.kept_bytes == 0).await;
+    }
+
+    pub async fn clean(&self) -> DeleteExpiredCommitLogResponse {
         let request = admin_request(DeleteExpiredCommitLogRequest::default());
         admin(&self.config).delete_expired_commit_log(request).await.expect("a response").into_inner()
     }
@@ -132,7 +138,7 @@ impl Log {
         wait_until("a warning names them", async || warnings(members).await.iter().any(names)).await;
     }
 
-    async fn delete_group(&self, name: &str) {
+    pub async fn delete_group(&self, name: &str) {
         let request =
             admin_request(DeleteSubscriptionGroupRequest { name: name.into(), ..Default::default() });
         let result = admin(&self.config).delete_subscription_group(request).await.expect("a response");
@@ -152,7 +158,7 @@ pub async fn dead_letter(client: &Client, topic: &str, message: &v2::Message) {
     assert_eq!(code(&response.expect("a response").into_inner().status), OK);
 }
 
-async fn warnings(members: &[Config]) -> Vec<String> {
+pub async fn warnings(members: &[Config]) -> Vec<String> {
     let mut all = Vec::new();
     for config in members {
         let status = admin(config).get_status(GetStatusRequest::default()).await.expect("a response");
@@ -252,7 +258,7 @@ async fn a_trace_record_and_a_redriven_letter_keep_no_consumed_segment() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_consumer_is_named_and_its_deleted_group_keeps_no_segment() {
+async fn a_stopped_consumer_is_named_and_its_deleted_group_keeps_nothing() {
     let group = Group::start(1, WhenFull::Refuse).await;
     let log = &group.log;
     put_topic(&log.config, "side", MessageType::Normal).await;
@@ -263,8 +269,9 @@ async fn a_stopped_consumer_is_named_and_its_deleted_group_keeps_no_segment() {
     let (_, held) = log.client.receive(receive_and_hold("stopped", "side", 10_000)).await;
     assert!(first.contains(&id(&held[0])));
     log.wait_until_named(&group.configs, &["\"stopped\"", "\"side\"", "group unsubscribe"]).await;
-    log.delete_group("stopped").await;
     log.wait_until_purged(SEGMENTS).await;
+    log.delete_group("stopped").await;
+    log.wait_until_nothing_is_kept().await;
     assert!(!warnings(&group.configs).await.concat().contains("side"));
     group.finish().await;
 }
@@ -341,7 +348,7 @@ async fn a_dead_letter_outlasts_a_reader_that_starts_after_it() {
     log.delete_group("reader").await;
     log.wait_until_named(&group.configs, &["\"%DLQ%g\"", "redrive"]).await;
     log.redrive(letter).await;
-    log.wait_until_purged(3).await;
+    log.wait_until_nothing_is_kept().await;
     group.finish().await;
 }
 
@@ -355,11 +362,11 @@ async fn only_an_unread_dead_letter_is_needed_after(leave: impl AsyncFnOnce(&Log
     log.consume("g", "bulk", log.fill_bulk(3).await).await;
     let letter = log.dead_letter().await;
     log.consume("g", "bulk", log.fill_bulk(3).await).await;
-    log.wait_until_purged(3).await;
-    log.wait_until_named(&group.configs, &["\"%DLQ%g\"", "consumer group \"g\"", "redrive"]).await;
-    assert_eq!(log.segments().await, (6, 3));
-    log.redrive(letter).await;
     log.wait_until_purged(6).await;
+    log.wait_until_named(&group.configs, &["\"%DLQ%g\"", "consumer group \"g\"", "redrive"]).await;
+    assert_eq!(crate::support::retained(&log.config, "%DLQ%g").await, 1);
+    log.redrive(letter).await;
+    log.wait_until_nothing_is_kept().await;
     group.finish().await;
 }
 
@@ -479,7 +486,7 @@ async fn nothing_is_copied_on_a_full_disk_until_the_last_purge_has_freed_its_spa
     wait_until("the rest has expired", async || {
         let response = log.clean().await;
         assert_eq!(response.segments, 0);
-        response.reason.contains("pinned records must be copied")
+        response.reason.contains("needed messages must be copied")
     })
     .await;
     wait_until("the rest is purged", async || {

@@ -10,6 +10,7 @@ mod generator;
 mod level_10;
 mod level_11;
 mod level_12;
+mod level_13;
 mod level_3;
 mod level_4;
 mod level_7;
@@ -123,6 +124,11 @@ async fn check(level: u32, deleted: &[&str]) {
 }
 
 async fn check_archive(level: u32, name: &str, deleted: &[&str]) {
+    check_upgraded(level, name, deleted, false).await;
+}
+
+/// With `thins`, first raises the feature level and moves all of the fixture's messages into kept files.
+async fn check_upgraded(level: u32, name: &str, deleted: &[&str], thins: bool) {
     let _permit = test_permit().await;
     let (dir, Manifest { stopped_at_ms, digests, tokens }) = archive::extract(level, name);
     let added = [
@@ -135,7 +141,8 @@ async fn check_archive(level: u32, name: &str, deleted: &[&str]) {
     .filter(|(since, _)| level >= *since);
     let kinds: Vec<_> = KINDS.iter().chain(added.flat_map(|(_, kinds)| kinds)).copied().collect();
     archive::assert_coverage(env!("CARGO_BIN_EXE_mqbroker"), dir.path(), &digests, &kinds);
-    let config = config(dir.path());
+    let mut config = config(dir.path());
+    config.retention.clean_interval_ms = if thins { 200 } else { config.retention.clean_interval_ms };
     for name in deleted {
         std::fs::remove_dir_all(config.data.join("broker-a").join(name)).expect("delete derived files");
     }
@@ -149,6 +156,9 @@ async fn check_archive(level: u32, name: &str, deleted: &[&str]) {
     // First, because a queue lock lasts only 60 s.
     for phase in phases().iter().filter(|_| level >= 4) {
         level_4::check(phase).await;
+    }
+    if thins {
+        level_13::raise_and_thin(&config, &phases()[0]).await;
     }
     for phase in phases() {
         topics::check(&phase).await;
@@ -170,7 +180,7 @@ async fn check_archive(level: u32, name: &str, deleted: &[&str]) {
     broker.stop().await;
 
     // Restart from the checkpoint that the current version wrote, then let every stored timer expire.
-    let broker = start(&config, level, &clock).await;
+    let broker = start(&config, if thins { mq_protocol::feature_level::LATEST } else { level }, &clock).await;
     clock.skipped_ms.store(2 * HOUR_MS, Ordering::SeqCst);
     for phase in phases() {
         consumers::check_after_expiry(&phase).await;
@@ -294,4 +304,19 @@ async fn redrive_is_rejected_below_level_7() {
     let result = response.expect("RedriveDeadLetters").into_inner().result.expect("a result");
     assert!(!archive::is_ok(&result) && result.message.contains("feature-level raise"), "{result:?}");
     broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_the_first_release_survives_in_kept_files() {
+    check_upgraded(1, SERVER, &[], true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_the_second_release_survives_in_kept_files() {
+    check_upgraded(7, SERVER, &[], true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_the_third_release_survives_in_kept_files() {
+    check_upgraded(10, "broker-0.1.2", &[], true).await;
 }

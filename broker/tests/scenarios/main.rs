@@ -65,6 +65,7 @@ mod slow_clients;
 mod stale_leader;
 mod support;
 mod telemetry;
+mod thinning;
 mod three_brokers;
 mod tls;
 mod transactions;

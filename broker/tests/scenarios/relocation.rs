@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mq_broker::{Broker, Config};
-use mq_protocol::cluster::RetentionCommand;
+use mq_protocol::cluster::ThinCommand;
 use mq_protocol::v2::TransactionResolution::Commit;
 use mq_protocol::{command, v2};
 use mq_runtime::clock::{Clock as _, ManualClock};
@@ -57,7 +57,7 @@ async fn fill(clock: &ManualClock, client: &Client, brokers: &[Broker], to: u64)
 /// Scaled down to a delay of 100 s and a retention of 1 s. Covers a snapshot, a leader change and a full
 /// restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn relocated_records_keep_their_handles_and_ids() {
+async fn kept_records_keep_their_handles_and_ids() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");
     let configs = short_retention(dir.path());
@@ -156,10 +156,10 @@ async fn a_long_expired_log_is_purged_in_steps() {
     let end = LogIndex(commit_log.last().expect("an entry").index.0 + 1);
     let mut floors = vec![0];
     for placed in commit_log.read(first.index, end, usize::MAX).expect("the open segment") {
-        let purges = items(&placed.entry.body).flatten().filter(|item| item.kind == command::RETENTION);
-        floors.extend(
-            purges.map(|item| RetentionCommand::decode(item.body).expect("a command").offset / SEGMENT),
-        );
+        let purges = items(&placed.entry.body).flatten().filter(|item| item.kind == command::THIN);
+        floors.extend(purges.filter_map(|item| {
+            Some(ThinCommand::decode(item.body).expect("a command").floor?.offset / SEGMENT)
+        }));
     }
     assert_eq!(floors, [0, 10, 20, 30, 40, 45]);
     crate::support::stop(brokers).await;

@@ -351,11 +351,20 @@ pub async fn put_ordered_group(config: &Config, name: &str) {
 
 /// Returns the sum of the topic's maximum queue offsets, queried through the given node.
 pub async fn stored(config: &Config, topic: &str) -> u64 {
+    queue_ranges(config, topic).await.map(|range| range.end).sum()
+}
+
+/// Returns the number of messages that retention has left in a topic's queues.
+pub async fn retained(config: &Config, topic: &str) -> u64 {
+    queue_ranges(config, topic).await.map(|range| range.end - range.start).sum()
+}
+
+async fn queue_ranges(config: &Config, topic: &str) -> impl Iterator<Item = std::ops::Range<u64>> {
     let request = QueueOffsetsRequest { topic: topic.into(), ..Default::default() };
     let response =
         admin(config).queue_offsets(admin_request(request)).await.expect("a response").into_inner();
     assert_eq!(response.result.map(|result| result.code), Some(OK));
-    response.topic.expect("a topic").queue_info.iter().map(|queue| queue.max_offset).sum()
+    response.topic.expect("a topic").queue_info.into_iter().map(|queue| queue.min_offset..queue.max_offset)
 }
 
 /// Returns every member's digest at the same digest mark.

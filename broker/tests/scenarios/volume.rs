@@ -15,12 +15,13 @@ use mq_protocol::v2;
 use mq_timing::{DEADLINE, speed_bound};
 
 use crate::child_process::{ChildGuard, run_on_a_volume, status, wait_until_formed};
-use crate::delay::{delayed, now_ms};
+use crate::delay::{delayed, id, now_ms};
 use crate::disk_pressure::{HOUR_MS, Log, SEGMENTS};
 use crate::support::{
     Client, OK, admin, admin_request, cluster, code, dev_config, digests, message, put_group, put_topic,
-    receive_and_hold, stable_leader, test_permit, wait_until,
+    receive_and_hold, retained, stable_leader, test_permit, wait_until,
 };
+use crate::thinning::{Shared, bytes_on_disk};
 
 /// Fills the volume, but not the headroom. Free space is measured before each write, because the broker writes too.
 fn fill(volume: &Path) {
@@ -268,22 +269,188 @@ async fn volumes_smaller_than_a_segment_recover_when_the_topic_is_deleted() {
     assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
 }
 
-/// Three members with 1 MiB segments, each on a volume of 256 MiB.
+/// Three members with 1 MiB segments, each on a volume of its own.
+struct Volumes {
+    configs: Vec<Config>,
+    running: Vec<(ChildGuard, PathBuf)>,
+    _held: (tempfile::TempDir, tokio::sync::SemaphorePermit<'static>),
+}
+
+impl Volumes {
+    async fn start(sizes_mib: [u64; 3], clean_forcibly_percent: u64) -> Self {
+        let (permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+        let mut configs = cluster(dir.path(), 3);
+        for config in &mut configs {
+            (config.log.segment_size, config.log.frame_limit) = (1 << 20, 512 << 10);
+            config.limits.body_bytes_max = 256 << 10;
+            (config.disk.headroom_bytes, config.disk.clean_forcibly_percent) =
+                (8 << 20, clean_forcibly_percent);
+            config.retention.clean_interval_ms = 500;
+            stable_leader(config);
+        }
+        let running =
+            configs.iter().zip(sizes_mib).map(|(config, mib)| run_on_a_volume(config, mib)).collect();
+        wait_until_formed(&configs).await;
+        Self { configs, running, _held: (dir, permit) }
+    }
+
+    /// Sends until the volumes are full. `needed` says which messages go to the stopped consumer. Returns the others.
+    async fn fill(&self, shared: &mut Shared, needed: impl Fn(u64) -> bool) -> BTreeSet<String> {
+        let mut bulk = BTreeSet::new();
+        for number in 0.. {
+            wait_until_measured(&self.configs[0], &self.running[0].1).await;
+            let message = message("bulk", vec![7; BODY]);
+            let (id, is_needed) = (id(&message), needed(number));
+            let status = if is_needed {
+                shared.send_side(BODY).await
+            } else {
+                code(&shared.log.client.send(message).await.status)
+            };
+            match status {
+                OK => bulk.extend((!is_needed).then_some(id)),
+                42_900 => break,
+                status => panic!("{status}"),
+            }
+        }
+        bulk
+    }
+
+    async fn assert_equal_replicas(&self) {
+        let all = digests(&self.configs).await;
+        assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
+    }
+}
+
+const BODY: usize = 100 << 10;
+
+/// With `MQ_SPEED_BOUNDS=1`, sends 1 GiB at 0.5 MiB/s. Otherwise it sends 64 MiB without pauses.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
+async fn no_send_is_rejected_beside_dead_letters_and_a_stopped_consumer() {
+    let volumes = Volumes::start([256; 3], 2).await;
+    let (mut shared, started) = (Shared::new(&volumes.configs[0]).await, Instant::now());
+    let (segments, pace) =
+        if mq_timing::speed_bounds() { (1_024, Duration::from_secs(2)) } else { (64, Duration::ZERO) };
+    for count in 1..=segments {
+        shared.write(1).await;
+        tokio::time::sleep((pace * count).saturating_sub(started.elapsed())).await;
+    }
+    for (_, volume) in &volumes.running {
+        wait_until_cleaned(&shared, volume).await;
+    }
+    volumes.assert_equal_replicas().await;
+    shared.assert_side_arrives_in_order().await;
+    shared.assert_letters_are_usable().await;
+}
+
+/// Waits until the files are within the rule, for as long as the log's start advances.
+async fn wait_until_cleaned(shared: &Shared, volume: &Path) {
+    while !shared.is_within_rule(volume) {
+        let start = status(&shared.log.config).await.log_start;
+        wait_until("cleaning goes on", async || {
+            shared.is_within_rule(volume) || status(&shared.log.config).await.log_start > start
+        })
+        .await;
+    }
+    println!("{} KiB on disk for {} KiB of needed bodies", bytes_on_disk(volume) >> 10, shared.needed >> 10);
+}
+
+/// Fills the volumes, of which 40 % stay needed, and consumes the rest.
+async fn sends_resume_on_a_full_volume(needed: impl Fn(u64) -> bool, limit: Duration) {
+    let volumes = Volumes::start([256; 3], 2).await;
+    let (config, mut shared) = (&volumes.configs[0], Shared::new(&volumes.configs[0]).await);
+    // This group needs all of `bulk` until it is deleted.
+    put_group(config, "slow").await;
+    shared.log.client.receive(receive_and_hold("slow", "bulk", 0)).await;
+    let bulk = volumes.fill(&mut shared, needed).await;
+    shared.log.consume("g", "bulk", bulk).await;
+    shared.log.wait_until_named(&volumes.configs, &["\"slow\"", "\"bulk\""]).await;
+    let full = status(config).await;
+    assert_eq!(
+        (full.log_start, shared.send_side(1).await),
+        (0, 42_900),
+        "with everything needed, nothing goes"
+    );
+
+    shared.log.delete_group("slow").await;
+    let (released_at, mut written) = (Instant::now(), std::collections::BTreeMap::new());
+    while shared.send_side(1).await != OK {
+        let before = status(config).await.log_start;
+        wait_until("cleaning goes on", async || {
+            written.extend(kept_files(&volumes.running[0].1));
+            status(config).await.log_start > before || node_status(config).await.disk_used_percent < 90
+        })
+        .await;
+    }
+    let resumed = released_at.elapsed();
+    for (_, volume) in &volumes.running {
+        wait_until_cleaned(&shared, volume).await;
+    }
+    written.extend(kept_files(&volumes.running[0].1));
+    let (written, replicated) = (written.values().sum::<u64>(), status(config).await.log_end - full.log_end);
+    println!("sends resumed after {resumed:?}; {written} bytes of kept files, {replicated} of log");
+    assert!(resumed < speed_bound(limit) && written < 2 * shared.needed && replicated < full.log_end / 100);
+    volumes.assert_equal_replicas().await;
+    shared.assert_side_arrives_in_order().await;
+}
+
+fn kept_files(volume: &Path) -> Vec<(PathBuf, u64)> {
+    let files = std::fs::read_dir(volume.join("broker-a/kept")).into_iter().flatten().flatten();
+    files
+        .filter(|file| file.path().extension().is_none())
+        .filter_map(|file| Some((file.path(), file.metadata().ok()?.len())))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
+async fn sends_resume_if_the_needed_messages_are_interleaved() {
+    sends_resume_on_a_full_volume(|number| number % 5 < 2, Duration::from_secs(120)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
+async fn sends_resume_if_the_needed_messages_are_a_prefix() {
+    sends_resume_on_a_full_volume(|number| number < 850, Duration::from_secs(1_800)).await;
+}
+
+/// The small member deletes its segments before it has thinned them, and must fetch the kept files.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
+async fn a_member_with_an_exhausted_volume_fetches_the_kept_files() {
+    let volumes = Volumes::start([256, 256, 40], 85).await;
+    let (large, small) = (&volumes.configs[0], &volumes.configs[2]);
+    let mut shared = Shared::new(large).await;
+    transfer_to(large, 1).await;
+    put_group(large, "slow").await;
+    shared.log.client.receive(receive_and_hold("slow", "bulk", 0)).await;
+    while !node_status(small).await.disk_closed
+        || status(large).await.log_end < status(small).await.log_end + (1 << 20)
+    {
+        shared.add_letter().await;
+        let bulk = message("bulk", vec![7; 2 * BODY]);
+        let ids = [id(&bulk)].into();
+        shared.log.client.store(bulk).await;
+        shared.log.consume("g", "bulk", ids).await;
+        wait_until_measured(small, &volumes.running[2].1).await;
+    }
+    shared.log.delete_group("slow").await;
+    wait_until("the member has caught up", async || {
+        status(small).await.log_end == status(large).await.log_end
+    })
+    .await;
+    volumes.assert_equal_replicas().await;
+    wait_until("it has room", async || node_status(small).await.disk_used_percent < 90).await;
+    transfer_to(small, 3).await;
+    assert_eq!(retained(small, "%DLQ%g").await, shared.letters.len() as u64);
+    shared.assert_letters_are_usable().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root or user namespaces"]
 async fn consumed_segments_are_freed_behind_delays_traces_and_redriven_letters() {
-    let _permit = test_permit().await;
-    let dir = tempfile::tempdir().expect("a directory");
-    let mut configs = cluster(dir.path(), 3);
-    for config in &mut configs {
-        (config.log.segment_size, config.log.frame_limit) = (1 << 20, 512 << 10);
-        config.limits.body_bytes_max = 256 << 10;
-        (config.disk.headroom_bytes, config.disk.clean_forcibly_percent) = (8 << 20, 2);
-        config.retention.clean_interval_ms = 500;
-        stable_leader(config);
-    }
-    let _running: Vec<_> = configs.iter().map(|config| run_on_a_volume(config, 256)).collect();
-    wait_until_formed(&configs).await;
+    let volumes = Volumes::start([256; 3], 2).await;
+    let configs = volumes.configs.clone();
     let log = Log::new(&configs[0]).await;
     log.send(delayed("delays", now_ms() + HOUR_MS.cast_signed())).await;
     log.trace().await;
@@ -304,8 +471,7 @@ async fn consumed_segments_are_freed_behind_delays_traces_and_redriven_letters()
     log.dead_letter().await;
     log.consume("g", "bulk", log.fill_bulk(2).await).await;
     log.wait_until_named(&configs, &["\"%DLQ%g\"", "consumer group \"g\""]).await;
-    let all = digests(&configs).await;
-    assert!(all.iter().all(|digest| *digest == all[0]), "replicas are equal");
+    volumes.assert_equal_replicas().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

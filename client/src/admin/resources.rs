@@ -51,6 +51,23 @@ impl Admin {
         Ok(self.list_topics(group, with_queues, Name::default()).await?.topics)
     }
 
+    /// Lists the named topic, or all if the name is empty, with the offsets of their queues and their usage.
+    #[doc(hidden)]
+    pub async fn topics_with_usage(&self, group: &str, wanted: &Name) -> Result<Vec<TopicInfo>, AdminError> {
+        let (namespace, name) = wanted.clone();
+        let request = ListTopicsRequest {
+            group: group.to_owned(),
+            with_queues: true,
+            namespace,
+            name,
+            with_usage: true,
+        };
+        let mut topics =
+            self.request_group(group, &request, method!(BrokerAdminClient::list_topics)).await?.topics;
+        topics.retain(|topic| wanted.1.is_empty() || (topic.namespace == wanted.0 && topic.name == wanted.1));
+        Ok(topics)
+    }
+
     /// Lists the named topic, or all if the name is empty or the broker predates that filter.
     pub(super) async fn list_topics(
         &self,
@@ -58,7 +75,8 @@ impl Admin {
         with_queues: bool,
         (namespace, name): Name,
     ) -> Result<mq_protocol::cluster::ListTopicsResponse, AdminError> {
-        let request = ListTopicsRequest { group: group.to_owned(), with_queues, namespace, name };
+        let request =
+            ListTopicsRequest { group: group.to_owned(), with_queues, namespace, name, with_usage: false };
         self.request_group(group, &request, method!(BrokerAdminClient::list_topics)).await
     }
 

@@ -162,6 +162,25 @@ fn topics_are_created_listed_routed_and_deleted() {
 }
 
 #[test]
+fn retention_that_a_broker_ignores_fails_the_command() {
+    let mock = MockCluster::start();
+    for (arguments, reason) in [
+        (["topic", "create", "-t", "t1", "--retention", "500ms"], "1s to 3650d"),
+        (["topic", "create", "-t", "%DLQ%g", "--queues", "2"], "--retention"),
+        (["topic", "create", "-t", "t1", "--retention", "12h"], "feature level 13"),
+    ] {
+        let output = run(&mock, &arguments);
+        assert_exit(&output, 2);
+        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+    }
+    assert_exit(&run(&mock, &["topic", "create", "-t", "t1", "--retention", "default"]), 0);
+    let shown = json(&run(&mock, &["topic", "show", "-t", "t1", "--json"]));
+    assert_eq!(shown[0][0]["topic"], "t1");
+    assert!(shown[0][0]["retention_s"].is_null() && shown[0][0]["bytes"].is_null());
+    assert_exit(&run(&mock, &["topic", "show", "-t", "nothing"]), 3);
+}
+
+#[test]
 fn exit_codes_identify_the_error() {
     let mut mock = MockCluster::start();
     assert_exit(&run(&mock, &["topic", "create", "-t", "a b"]), 2);

@@ -14,7 +14,7 @@ const LOGGED: [(&str, &str); 11] = [
     ("log repaired from a member", "repaired corrupt log range"),
     ("queue rebuilt from the log", "ConsumeQueue range is missing or corrupt"),
     ("log purged", "purged log segments"),
-    ("pinned record relocated", "relocated pinned records"),
+    ("kept file written", "wrote kept files"),
     ("unconsumed message deleted", "messages were removed by retention before"),
     ("transaction expired", "transaction expired without a decision"),
     ("leadership left a full disk", "disk nearly full: transferring leadership"),

@@ -134,7 +134,7 @@ fn topic_info(topic: &NameTopic) -> TopicInfo {
         message_type: topic.message_type,
         write_queues: topic.write_queues,
         placement: topic.placement.clone(),
-        queue_info: Vec::new(),
+        ..TopicInfo::default()
     }
 }
 

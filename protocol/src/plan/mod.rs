@@ -142,6 +142,7 @@ impl Step {
             queues: Some(model.queues),
             permission: Some(model.permission),
             message_type: Some(model.message_type),
+            retention_s: model.own_retention_s(),
             ..topic_request(broker_group, name)
         };
         Self::topic(topic, Some(model.write_queue_count()), &model.placement, true)
@@ -245,6 +246,12 @@ impl TopicInfo {
     #[must_use]
     pub fn write_queue_count(&self) -> u32 {
         placement::writable_queues(self.write_queues, self.queues)
+    }
+
+    /// Returns the topic's retention, unless the broker's settings apply.
+    #[must_use]
+    pub fn own_retention_s(&self) -> Option<u64> {
+        Some(self.retention_s).filter(|seconds| *seconds > 0)
     }
 
     /// Returns the number of messages in the listed queues.

@@ -297,6 +297,7 @@ impl<'a> Change<'a> {
             queues: read.max(write).map(|count| count.max(present)).or(model.map(|model| model.queues)),
             permission: permission.or(model.map(|model| model.permission)),
             message_type: spec.topic.message_type.or(model.map(|model| model.message_type)),
+            retention_s: spec.topic.retention_s.or(model.and_then(TopicInfo::own_retention_s)),
             ..spec.topic.clone()
         };
         Ok(Settings { topic, write_queues: write.or(model.map(TopicInfo::write_queue_count)) })

@@ -22,7 +22,7 @@ use crate::log::{open_log, repair, vote};
 use crate::membership::feature_level::{AppliedLevel, check_supported};
 use crate::proposer::{Pending, Proposer};
 use crate::replication::Network;
-use crate::snapshot::{purge, recover};
+use crate::snapshot::{kept, purge, recover};
 use crate::state_machine::{ApplyThread, StateMachine};
 use crate::types::{Node, Raft};
 use crate::witness::{self, state::WitnessState};
@@ -167,6 +167,7 @@ fn spawn_tasks(
         let (inner, raft, log) = (inner.clone(), raft.clone(), log.clone());
         inner.clone().spawn_running(async move {
             tokio::join!(
+                kept::repair(&inner.cx, checkpoints.kept_files().cloned()),
                 purge::follow(&inner.cx, &inner.retention, raft, log, checkpoints),
                 purge::expire_transfers(&inner.cx)
             );

@@ -28,7 +28,7 @@ use crate::network::local::Uuid;
 use crate::network::{convert, link};
 use crate::read;
 use crate::recovery::fence;
-use crate::snapshot::{receive, serve};
+use crate::snapshot::{kept, receive, serve};
 use crate::types::{entry_id, log_id};
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -159,9 +159,12 @@ impl RaftBulk for Handlers {
         &self,
         request: Request<wire::FetchSnapshotRequest>,
     ) -> RpcResult<wire::FetchSnapshotResponse> {
-        let wire::FetchSnapshotRequest { header, offer, part, offset } = request.into_inner();
+        let wire::FetchSnapshotRequest { header, offer, part, offset, kept_file } = request.into_inner();
         let (endpoint, from) = self.group(header.as_ref(), Uuid::Equal)?;
-        let data = serve::chunk(owner(&endpoint)?.context(), offer, part, offset).await?;
+        let data = match kept_file {
+            Some(name) => kept::chunk(&endpoint, from, name, offset).await?,
+            None => serve::chunk(owner(&endpoint)?.context(), offer, part, offset).await?,
+        };
         endpoint.faults.wait_for_link(from).await;
         let (header, crc) = (Some(endpoint.local.header(from)), crc32c::crc32c(&data));
         Ok(Response::new(wire::FetchSnapshotResponse { header, data, crc }))

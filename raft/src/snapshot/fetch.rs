@@ -103,6 +103,15 @@ pub(crate) async fn fetch(
     drop(transfer);
     // After a failure, other files may still be being written.
     let _exclusive = cx.staging.lock().await;
+    if let (Err(FetchError::NoSpace(_)), Some(kept)) = (&fetched, cx.endpoint.kept_files()) {
+        // The later generations were committed without this member, so two others have them unless one of those is a witness.
+        let (staging, replaced) = (staging.clone(), !cx.endpoint.local.has_witness());
+        if let Ok(Err(error)) =
+            tokio::task::spawn_blocking(move || kept.discard_for(staging.manifest(), replaced)).await
+        {
+            tracing::warn!(group = %cx.config.group, %error, "failed to delete kept files to make room for a snapshot");
+        }
+    }
     clean_if_failed(cx, fetched)?;
     Arc::into_inner(staging).ok_or_else(|| peer_error("a chunk is still being written"))
 }
@@ -163,9 +172,17 @@ async fn request_chunk(
     part: Option<WirePart>,
     offset: u64,
 ) -> Result<Bytes, FetchError> {
+    send_request(cx, sender, wire::FetchSnapshotRequest { offer, part, offset, ..Default::default() }).await
+}
+
+/// Adds the header to a request for a chunk, and returns the verified data.
+pub(super) async fn send_request(
+    cx: &Context,
+    sender: &Sender,
+    mut request: wire::FetchSnapshotRequest,
+) -> Result<Bytes, FetchError> {
     let endpoint = &cx.endpoint;
-    let header = Some(endpoint.local.header(sender.id));
-    let request = wire::FetchSnapshotRequest { header, offer, part, offset };
+    request.header = Some(endpoint.local.header(sender.id));
     let mut bulk = sender.peer.bulk();
     let rpc = async {
         endpoint.faults.wait_for_link(sender.id).await;

@@ -1,6 +1,6 @@
 //! Snapshot transfer to lagging members, and log purging.
 //!
-//! A snapshot consists of a state checkpoint at index S, the ConsumeQueues up to S, and the log segments from
+//! A snapshot consists of a state checkpoint at index S, the ConsumeQueues up to S, its kept files and the log segments from
 //! their physical start to S. Building one copies nothing; it pins the newest checkpoint.
 //!
 //! ```text
@@ -13,6 +13,7 @@
 //! ```
 
 mod fetch;
+pub(crate) mod kept;
 pub(crate) mod manifest;
 pub(crate) mod offers;
 pub(crate) mod pin;

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Nothing after the oldest retained checkpoint is purged: a restart begins there if the newest one is
 //!   corrupt.
+//! - A thinned segment stays until every retained checkpoint lists its kept file, because replay writes that file again.
 //! - Entries after a snapshot that is being sent are kept, and so is every byte that the transfer reads.
 //! - The newest items frame at or before the oldest checkpoint is kept, because it restores the group clock.
 //! - The purge point is durable before the log's new start offset, and that before any file is unlinked.
@@ -39,7 +40,8 @@ pub(crate) async fn follow(
 ) {
     let mut floors = retention.watch();
     loop {
-        let floor = *floors.borrow_and_update();
+        let thinned = checkpoints.thinned_floor().map(|(offset, upto)| Floor { upto, offset });
+        let floor = floors.borrow_and_update().into_iter().chain(thinned).max_by_key(|floor| floor.offset);
         if let Some(floor) = floor {
             match purge_to_floor(cx, &raft, &log, &checkpoints, floor).await.err() {
                 Some(error @ StoreError::Io { .. }) => cx.fatal.raise_store(&error),

@@ -111,7 +111,9 @@ fn send_parts(
     }
     let (mut part, mut last_sent) = (wire::SnapshotPart::default(), Instant::now());
     for file in offer.files() {
-        if let Err(corruption @ StoreError::StateDamaged { .. }) = &file {
+        let kept = || owner.context().endpoint.kept_files();
+        let is_kept_file = file.as_ref().is_err_and(|error| kept().is_some_and(|kept| kept.report(error)));
+        if let (Err(corruption @ StoreError::StateDamaged { .. }), false) = (&file, is_kept_file) {
             super::recover::restart_on_corrupt_checkpoint(owner, corruption);
         }
         let file = file.map_err(|error| store_status(&error)).and_then(|file| {

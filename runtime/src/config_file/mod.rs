@@ -154,6 +154,13 @@ impl<T: DeserializeOwned> Loaded<T> {
 }
 
 impl<T> Loaded<T> {
+    /// Returns whether a source has set the dotted `key`, even to its default.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_set(&self, key: &str) -> bool {
+        self.document.origin(key).is_some()
+    }
+
     /// Returns a warning for each entry of [`Self::unknown_environment`], suggesting a similar name.
     #[must_use]
     pub fn environment_warnings(&self) -> Vec<String> {

@@ -64,6 +64,7 @@ impl Run {
                     let id = QueueId { topic: info.name.clone(), broker_group, number: queue.queue };
                     queues.insert(id, (queue.min_offset as usize, queue.max_offset as usize));
                 }
+                self.model.retention_listed(&info.name, broker_group, 1_000 * info.retention_s)?;
                 copies.insert((info.name.clone(), broker_group), info);
             }
         }
@@ -101,7 +102,15 @@ impl Run {
             for record in page.records {
                 let (offset, number) = (record.offset as usize, verify_body(&self.model, &record.body)?);
                 let log_offset = self.retention.position_of(id.broker_group, record.log_offset);
-                let stored = Stored { offset, number, store_time: record.store_time, log_offset };
+                let (offset_id, is_pointer) = (record.log_offset, record.record_offset != record.log_offset);
+                let stored = Stored {
+                    offset,
+                    number,
+                    store_time: record.store_time,
+                    log_offset,
+                    offset_id,
+                    is_pointer,
+                };
                 tracing::debug!(?id, ?stored);
                 self.model.stored(id, stored)?;
                 from = offset + 1;

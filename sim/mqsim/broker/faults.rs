@@ -46,6 +46,8 @@ pub struct Faults {
     pub is_disturbed: bool,
     /// That fault was only a leadership transfer.
     is_transfer: bool,
+    /// A member may not have repaired a kept file yet.
+    pub is_damaged: bool,
     pub client_faults: u32,
     pub is_suspended: bool,
 }
@@ -188,6 +190,8 @@ impl Run {
         (self.cluster.stopped, self.faults.is_disturbed) = (Some(server), true);
         self.recovered().await?;
         self.recovery.stopped_at = self.confirm(moment).await?;
+        self.book_purges().await?;
+        self.retention.at_stop = (servers::now(), self.retention.logs.clone());
         Ok(Some(description))
     }
 

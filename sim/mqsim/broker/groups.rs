@@ -215,7 +215,7 @@ impl Run {
                 next = page.next;
             }
             // A repeated request does not report what the first has done.
-            if self.faults.is_disturbed {
+            if self.faults.is_disturbed || self.faults.is_damaged {
                 let letters = self.list_redriven(id.broker_group, &name).await?;
                 redriven.extend(letters.into_iter().map(|letter| (id.clone(), letter)));
             }

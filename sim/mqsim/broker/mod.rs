@@ -6,12 +6,14 @@ mod consume;
 mod dice;
 mod faults;
 mod groups;
+mod kept;
 mod operations;
 mod plan;
 mod produce;
 mod pull;
 mod receive;
 mod recovery;
+mod retention;
 mod servers;
 mod space;
 mod stored;
@@ -54,7 +56,7 @@ struct Run {
     faults: faults::Faults,
     producer: produce::Producer,
     consumers: Vec<consume::Consumer>,
-    retention: space::Retention,
+    retention: retention::Retention,
     recovery: recovery::Recovery,
     /// The broker groups that are not retired.
     broker_groups: Vec<&'static str>,
@@ -64,6 +66,8 @@ struct Run {
     changes: u64,
     /// The footprint of the empty cluster.
     empty: stored::Footprint,
+    /// The steps that began with messages below the start of a log.
+    steps_with_kept: usize,
 }
 
 /// Runs the steps of a seed, or those in `selection`. Returns a summary, and panics if a property is violated.
@@ -87,11 +91,12 @@ pub async fn run(seed: u64, selection: Option<&[usize]>) -> String {
     result.await.unwrap_or_else(|violation| std::panic::panic_any(violation));
     let progress = mq_sim::progress();
     format!(
-        "{:?}, {:.0?}, {} thread switches, trace {:016x}; exceptions {:?}; operations {}",
+        "{:?}, {:.0?}, {} thread switches, trace {:016x}, {} steps with kept messages; exceptions {:?}; operations {}",
         plan.layout,
         progress.time,
         progress.steps,
         progress.digest,
+        run.steps_with_kept,
         run.model.exceptions,
         Vec::from_iter(done).join(",")
     )
@@ -120,12 +125,13 @@ impl Run {
             faults: faults::Faults::default(),
             producer: produce::Producer::default(),
             consumers: plan.groups.iter().map(consume::Consumer::new).collect(),
-            retention: space::Retention::default(),
+            retention: retention::Retention::default(),
             recovery: recovery::Recovery::default(),
             broker_groups: plan.broker_groups.to_vec(),
             copies: BTreeMap::new(),
             changes: 0,
             empty: BTreeMap::new(),
+            steps_with_kept: 0,
         }
     }
 
@@ -145,19 +151,25 @@ impl Run {
         JOURNAL.lock().push(heading);
         self.dice = Dice::new(step.seed);
         self.schedule_fault();
+        let has_kept = self.kept_places().next().is_some();
         let Some(description) = (step.operation.run)(self).await? else {
             tracing::info!("skipped, because the state does not allow it");
             JOURNAL.lock().pop();
             return self.recovered().await.map(|()| false);
         };
         note(&description);
+        self.steps_with_kept += usize::from(has_kept);
         self.faults.cancel();
         let is_patient = self.dice.coin();
         self.audit(is_patient).await?;
         self.explain().await?;
         self.read_back_after_purge().await?;
+        self.find_kept().await?;
+        self.check_wait_for_member()?;
         if is_patient {
             self.check_cleaning().await?;
+            self.check_own_retention().await?;
+            self.check_usage().await?;
         }
         Ok(true)
     }

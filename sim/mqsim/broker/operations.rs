@@ -45,6 +45,10 @@ pub const RANDOM: &[Operation] = operations! {
     delete_group: 30 % x 1,
     redrive: 50 % x 2,
     change_retention: 40 % x 2,
+    set_topic_retention: 40 % x 2,
+    set_dead_letter_retention: 25 % x 1,
+    bury: 50 % x 2,
+    damage_kept_file: 50 % x 1,
     fill_disk: 40 % x 2,
     expire: 30 % x 1,
     wait: 50 % x 1,
@@ -58,6 +62,36 @@ pub const RANDOM: &[Operation] = operations! {
     force_recover: 40 % x 1,
     replace_member: 30 % x 1,
 };
+
+/// Some of these follow each `bury`, so that they meet kept messages before those are consumed.
+const AFTER_BURY: &[&str] = &[
+    "consume",
+    "catch_up",
+    "catch_up",
+    "redrive",
+    "redrive",
+    "reset",
+    "end_transactions",
+    "skip_time",
+    "delete_group",
+    "recreate_topic",
+    "set_topic_retention",
+    "damage_kept_file",
+    "damage_kept_file",
+    "damage_kept_file",
+    "crash",
+    "stop_or_start_member",
+    "reload",
+    "back_up",
+    "force_recover",
+    "replace_member",
+];
+
+/// Returns the operations that may follow one, whether or not the seed has them otherwise.
+pub fn sequels(operation: &Operation) -> impl Iterator<Item = &'static Operation> {
+    let names = if operation.name == "bury" { AFTER_BURY } else { &[] };
+    names.iter().map(|name| RANDOM.iter().find(|other| other.name == *name).expect("a listed operation"))
+}
 
 /// These end a run, in this order.
 pub const LAST: &[Operation] = operations! {

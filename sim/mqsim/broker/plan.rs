@@ -8,7 +8,7 @@ use super::dice::Dice;
 use super::faults::Fault;
 use super::operations::{self, Operation};
 
-pub const DEFAULT_ATTEMPTS: u32 = 17;
+const DEFAULT_ATTEMPTS: u32 = 17;
 const BROKER_GROUPS: [&str; 3] = ["broker-a", "broker-b", "broker-c"];
 
 /// Settings with their minimum and maximum, or the nearest values that leave the applications able to work.
@@ -81,6 +81,23 @@ pub struct GroupPlan {
     /// The share of messages on which the application always fails, and of the other attempts that fail.
     pub poison_percent: u64,
     pub failure_percent: u64,
+}
+
+impl GroupPlan {
+    /// Returns a simple consumer that processes every message at its first attempt.
+    pub fn reliable(name: String, topics: Vec<String>) -> Self {
+        Self {
+            name,
+            style: Style::Simple,
+            topics,
+            filters: false,
+            is_ordered: false,
+            from_first: true,
+            max_attempts: DEFAULT_ATTEMPTS,
+            poison_percent: 0,
+            failure_percent: 0,
+        }
+    }
 }
 
 pub struct Step {
@@ -203,6 +220,9 @@ fn draw_steps(dice: &Dice) -> Vec<Step> {
     let weighted =
         Vec::from_iter(enabled.flat_map(|operation| std::iter::repeat_n(operation, operation.weight)));
     let random = (0..dice.scale(15, 80)).filter_map(|_| dice.choose(weighted.iter().copied()));
+    let random = random.flat_map(|operation| {
+        [operation].into_iter().chain(dice.shuffled(operations::sequels(operation)).into_iter().take(3))
+    });
     let last = operations::LAST.iter().filter(|operation| dice.percent(operation.percent));
     random.chain(last).map(|operation| Step { operation, seed: dice.below(u64::MAX) }).collect()
 }

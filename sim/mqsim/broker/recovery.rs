@@ -11,8 +11,8 @@ use mq_store::fs::{OpenMode, write_file};
 
 use super::plan::{Layout, Style};
 use super::produce::Producer;
+use super::retention::Rules;
 use super::servers::Server;
-use super::space::Rules;
 use super::{Outcome, PATIENCE, Patience, Run, note, servers};
 use crate::node::End;
 

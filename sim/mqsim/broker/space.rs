@@ -1,179 +1,63 @@
-//! Retention settings and full disks, and the checks that space is freed.
+//! Full disks, and the checks that space is freed.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use mq_model::{CLOCK_TOLERANCE, Checked, Log, Millis, Permits, violation};
-use mq_protocol::cluster::{PutSubscriptionGroupRequest, Setting, UpdateSettingsRequest};
+use mq_model::{Checked, Holder, Log, Millis, Usage, require};
+use mq_protocol::cluster::{PutSubscriptionGroupRequest, TopicInfo, topic_usage};
+use mq_store::FileSystem as _;
+use mq_store::fs::OpenMode;
 
 use super::faults::DAY;
-use super::servers::Cluster;
-use super::{Outcome, Patience, Run, note, servers};
+use super::kept::kept_files;
+use super::retention::CLEAN_PERCENT;
+use super::servers::{DATA, Server};
+use super::{Outcome, Patience, Run, servers};
 
-/// The default watermarks.
-const CLEAN_PERCENT: u64 = 85;
-const REFUSE_PERCENT: u64 = 90;
-/// How long a broker may act on an earlier setting or disk usage.
-const LAG: Duration = Duration::from_secs(15);
-
-#[derive(Clone, Copy, Debug)]
-pub struct Rules {
-    reserved_s: u64,
-    bytes_max: u64,
-    deletes_when_full: bool,
-}
-
-impl Default for Rules {
-    fn default() -> Self {
-        Self { reserved_s: 72 * 3_600, bytes_max: 0, deletes_when_full: false }
-    }
-}
-
-#[derive(Default)]
-pub struct Retention {
-    pub rules: Rules,
-    /// Earlier rules and disk usages, with the time until which each applied.
-    old_rules: Vec<(Instant, Rules)>,
-    usages: BTreeMap<u64, Instant>,
-    pub logs: Vec<Log>,
-    /// Where each log ended at earlier times.
-    history: Vec<(Millis, Log)>,
-    terms: Vec<u64>,
-    /// What each restore has added to the physical offsets that a broker group reports, by their highest bits.
-    shifts: BTreeMap<(&'static str, u64), u64>,
-    /// Whether entries were purged since all the others were last read.
-    pub has_purged: bool,
-}
-
-impl Retention {
-    /// Returns the position in the log of a reported physical offset. After a restore, the result is slightly too low.
-    pub fn position_of(&mut self, broker_group: &'static str, offset: u64) -> u64 {
-        let (epoch, end) = (
-            offset >> 52,
-            self.logs.iter().find(|log| log.broker_group == broker_group).map_or(0, |log| log.end),
-        );
-        if epoch == 0 {
-            offset
-        } else {
-            offset.saturating_sub(*self.shifts.entry((broker_group, epoch)).or_insert(offset - end))
+/// Returns the number of zeros at the end of a segment.
+fn unused_bytes(server: &Server, path: &Path, segment_size: u64) -> u64 {
+    let (Ok(file), mut block) = (server.fs().open(path, OpenMode::Read), vec![0; 4 << 10]) else { return 0 };
+    for start in (0..segment_size / block.len() as u64).rev().map(|number| number * (4 << 10)) {
+        let count = file.read_at(&mut block, start).unwrap_or(0);
+        if let Some(last) = block[..count].iter().rposition(|byte| *byte != 0) {
+            return segment_size - start - last as u64 - 1;
         }
     }
+    segment_size
+}
 
-    /// Forgets the logs that a restore has replaced.
-    pub fn restored(&mut self, rules: Rules, logs: &[Log]) {
-        (self.rules, self.logs, self.history, self.shifts) =
-            (rules, logs.to_vec(), Vec::new(), BTreeMap::new());
+fn usage_of(info: &TopicInfo) -> Usage {
+    let usage = info.usage.clone().unwrap_or_default();
+    let holder = match usage.holder() {
+        topic_usage::Holder::Retention => Holder::Retention,
+        topic_usage::Holder::ConsumerGroup => Holder::Group(usage.consumer_group),
+        topic_usage::Holder::DeadLetters => Holder::DeadLetters,
+        topic_usage::Holder::NoSubscriber => Holder::NoSubscriber,
+    };
+    Usage { bytes: usage.bytes, needed_messages: usage.needed_messages, holder }
+}
+
+/// Patience that lasts while the members free space.
+struct Cleaning {
+    patience: Patience,
+    seen: Vec<(u64, u64)>,
+}
+
+impl Cleaning {
+    fn new() -> Self {
+        Self { patience: Patience::new(), seen: Vec::new() }
     }
 
-    pub fn sample(&mut self, cluster: &Cluster) {
-        self.usages.insert(cluster.fullest_percent(), Instant::now());
-    }
-
-    pub fn may_refuse(&mut self, cluster: &Cluster) -> bool {
-        self.sample(cluster);
-        self.has_reached(REFUSE_PERCENT)
-    }
-
-    /// Usage can peak between two samples.
-    fn has_reached(&self, percent: u64) -> bool {
-        self.usages.range(percent - 1..).next().is_some()
-    }
-
-    pub fn forget_old_rules(&mut self) {
-        self.old_rules.retain(|(until, _)| until.elapsed() < LAG);
-        self.usages.retain(|_, until| until.elapsed() < LAG);
-    }
-
-    fn permits(&self) -> Permits {
-        let all = || self.old_rules.iter().map(|(_, rules)| rules).chain([&self.rules]);
-        let bytes_max = all().map(|rules| rules.bytes_max).filter(|bytes| *bytes > 0).min();
-        let oversize =
-            |log: &Log| Some((log.broker_group, (log.end + log.segment_size).saturating_sub(bytes_max?)));
-        Permits {
-            reserved: 1_000 * all().map(|rules| rules.reserved_s).min().unwrap_or(0),
-            oversize: self.logs.iter().filter_map(oversize).collect(),
-            is_disk_full: self.has_reached(CLEAN_PERCENT),
-            deletes_when_full: all().any(|rules| rules.deletes_when_full),
+    async fn wait(&mut self, logs: &[Log], violation: mq_model::Violation) -> Checked {
+        let seen = Vec::from_iter(logs.iter().map(|log| (log.start, log.kept_bytes)));
+        if std::mem::replace(&mut self.seen, seen) != self.seen {
+            self.patience.extend();
         }
+        self.patience.wait(violation).await
     }
 }
 
 impl Run {
-    /// Reads the bounds of the logs, and gives the model the purges that the last listing has shown.
-    pub(super) async fn book_purges(&mut self) -> Checked {
-        let patience = Patience::new();
-        let leaders = loop {
-            let status = self.must("get the status", async |admin| admin.cluster_status().await).await?;
-            let leader = |name: &&'static str| {
-                Some((
-                    *name,
-                    status
-                        .broker_groups
-                        .iter()
-                        .find(|group| group.name == *name)?
-                        .leader()?
-                        .status
-                        .clone()
-                        .ok()?,
-                ))
-            };
-            match self.broker_groups.iter().map(leader).collect::<Option<Vec<_>>>() {
-                Some(leaders) => break leaders,
-                None => {
-                    patience.wait(violation!(Progress, "without a fault, {:?}", status.problems())).await?
-                }
-            }
-        };
-        let terms = Vec::from_iter(leaders.iter().map(|(_, status)| status.term));
-        if std::mem::replace(&mut self.retention.terms, terms) != self.retention.terms {
-            self.model().disturbed();
-        }
-        let segment_size = self.plan.segment_size;
-        let logs = leaders.iter().map(|(broker_group, status)| Log {
-            broker_group,
-            start: status.log_start,
-            end: status.log_end,
-            segment_size,
-        });
-        self.retention.logs = logs.collect();
-        self.retention.history.extend(self.retention.logs.iter().map(|log| (servers::now(), *log)));
-        let permits = self.retention.permits();
-        self.retention.has_purged |= self.model().book_purges(&permits)? > 0;
-        Ok(())
-    }
-
-    pub(super) async fn change_retention(&mut self) -> Outcome {
-        let mut rules = self.retention.rules;
-        match self.dice.below(4) {
-            0 => rules.reserved_s = self.dice.scale(1, 10 * 86_400),
-            1 => rules.bytes_max = self.plan.segment_size * self.dice.scale(3, 100),
-            2 => rules.deletes_when_full = true,
-            _ => rules = Rules::default(),
-        }
-        note(&format!("{rules:?}"));
-        self.set_rules(rules).await.map(|()| Some(String::new()))
-    }
-
-    pub(super) async fn set_rules(&mut self, rules: Rules) -> Checked {
-        let when_full = if rules.deletes_when_full { "delete" } else { "refuse" };
-        let values = [
-            ("file_reserved_s", rules.reserved_s.to_string()),
-            ("log_bytes_max", rules.bytes_max.to_string()),
-            ("when_full", when_full.to_owned()),
-        ];
-        let settings = values
-            .map(|(key, value)| Setting { key: format!("retention.{key}"), value: Some(value) })
-            .to_vec();
-        let (request, address) = (
-            UpdateSettingsRequest { settings, ..Default::default() },
-            self.cluster.brokers[0].address(10_911),
-        );
-        self.must("change settings", async |admin| admin.update_settings(&address, request.clone()).await)
-            .await?;
-        self.retention.old_rules.push((Instant::now(), std::mem::replace(&mut self.retention.rules, rules)));
-        Ok(())
-    }
-
     /// Lets another program fill or free the disks.
     pub(super) async fn fill_disk(&mut self) -> Outcome {
         let percent = self.dice.pick([0, 0, 76, 84, 86, 86, 88, 91]);
@@ -200,36 +84,65 @@ impl Run {
         Ok(())
     }
 
-    /// On a nearly full disk, waits until all that nobody needs is freed, and expects `status` to name what holds the rest.
-    pub(super) async fn check_cleaning(&mut self) -> Checked {
-        let (mut patience, mut starts) = (Patience::new(), Vec::new());
-        // Retention waits for an absent member.
-        while self.cluster.fullest_percent() > CLEAN_PERCENT && self.cluster.stopped.is_none() {
-            let (logs, deletes) = (self.retention.logs.clone(), self.retention.rules.deletes_when_full);
-            if std::mem::replace(&mut starts, Vec::from_iter(logs.iter().map(|log| log.start))) != starts {
-                patience.extend();
+    /// Returns what each running member has of each broker group.
+    async fn measure_members(&mut self) -> Checked<Vec<Log>> {
+        let status = self.must("get the status", async |admin| admin.cluster_status().await).await?;
+        let mut logs = Vec::new();
+        for leader in &self.retention.logs {
+            let group = status.broker_groups.iter().filter(|group| group.name == leader.broker_group);
+            for view in group.flat_map(|group| &group.members) {
+                let server = self.cluster.brokers.iter().find(|server| server.name == view.member.node);
+                let Some((server, status)) = server.zip(view.status.as_ref().ok()) else { continue };
+                let (start, end, size) = (status.log_start, status.log_end, leader.segment_size);
+                let path =
+                    |base| PathBuf::from(format!("{DATA}/{}/commitlog/{base:020}", leader.broker_group));
+                let unused =
+                    (start / size..end / size).map(|number| unused_bytes(server, &path(number * size), size));
+                // Otherwise the segment had no room for the next frame.
+                let gaps = unused.filter(|unused| *unused >= self.plan.frame_limit).sum();
+                let kept_files = kept_files(server, leader.broker_group).len() as u64;
+                logs.push(Log { start, end, gaps, kept_bytes: status.kept_bytes, kept_files, ..*leader });
             }
-            let violation = match logs
-                .iter()
-                .map(|log| self.model.check_cleaned(*log, deletes))
-                .collect::<Checked<Vec<_>>>()
-            {
-                Ok(holders) if holders.iter().flatten().next().is_none() => break,
-                Ok(holders) => match self.findings().await? {
-                    findings
-                        if findings
-                            .iter()
-                            .any(|text| self.model.topics.keys().any(|topic| text.contains(topic))) =>
-                    {
-                        break;
-                    }
-                    findings => {
-                        violation!(Space, "{holders:?} keep the disk full, but the status is {findings:?}")
-                    }
-                },
-                Err(violation) => violation,
-            };
-            patience.wait(violation).await?;
+        }
+        Ok(logs)
+    }
+
+    /// Returns the wait for an absent member, if the operator has set one.
+    fn member_wait(&self) -> Option<Millis> {
+        let setting = self.plan.settings.iter().find(|(key, _)| *key == "retention.wait_for_member_s");
+        setting.map(|(_, seconds)| 1_000 * seconds)
+    }
+
+    /// Fails if a log has lost what the stopped member needs, before the wait that the operator has set is over.
+    pub(super) fn check_wait_for_member(&self) -> Checked {
+        let (time, before) = &self.retention.at_stop;
+        if self.cluster.stopped.is_none() || servers::now() + DAY > time + self.member_wait().unwrap_or(0) {
+            return Ok(());
+        }
+        for log in &self.retention.logs {
+            let is_kept = |old: &Log| old.broker_group != log.broker_group || log.start <= old.end;
+            require!(
+                Space,
+                before.iter().all(is_kept),
+                "{log:?} has not waited for a member that has {before:?}"
+            );
+        }
+        Ok(())
+    }
+
+    /// On a nearly full disk, waits until every running member is within the rule, and expects `status` to name what holds the most.
+    pub(super) async fn check_cleaning(&mut self) -> Checked {
+        let is_held_back = self.cluster.stopped.is_some() && self.member_wait().is_some_and(|wait| wait > 0);
+        let (mut cleaning, deletes) = (Cleaning::new(), self.retention.rules.deletes_when_full);
+        while self.cluster.fullest_percent() > CLEAN_PERCENT && !is_held_back {
+            let logs = self.measure_members().await?;
+            let mut result = logs.iter().try_for_each(|log| self.model.check_cleaned(*log, deletes));
+            if result.is_ok() && !deletes {
+                let findings = self.findings().await?;
+                result = logs.iter().try_for_each(|log| self.model.check_holder(*log, &findings));
+            }
+            let Err(violation) = result else { break };
+            cleaning.wait(&logs, violation).await?;
             self.audit(true).await?;
         }
         Ok(())
@@ -260,24 +173,18 @@ impl Run {
     }
 
     pub(super) async fn expire_after(&mut self, age: Millis) -> Checked {
-        let (hour, rules) = (4 * 3_600_000 + 10_000, self.retention.rules);
+        let hour = 4 * 3_600_000 + 10_000;
         self.start_member().await?;
         self.audit(false).await?;
         self.skip_to((servers::now() + age + 1_000 - hour).next_multiple_of(DAY) + hour).await?;
-        let expired = servers::now() - 1_000 * rules.reserved_s - CLOCK_TOLERANCE;
-        let (mut patience, mut starts) = (Patience::new(), Vec::new());
+        let (time, bytes_max, mut cleaning) =
+            (servers::now(), self.retention.rules.bytes_max, Cleaning::new());
         for round in 0.. {
             self.audit(true).await?;
-            let Retention { logs, history, .. } = &self.retention;
-            if std::mem::replace(&mut starts, Vec::from_iter(logs.iter().map(|log| log.start))) != starts {
-                patience.extend();
-            }
+            let logs = self.measure_members().await?;
             let check = |log: &Log| {
-                let old = history
-                    .iter()
-                    .rfind(|(time, earlier)| *time < expired && earlier.broker_group == log.broker_group);
-                let oversize = (rules.bytes_max > 0).then(|| log.end.saturating_sub(rules.bytes_max));
-                self.model.check_expired(*log, old.map(|(_, earlier)| earlier.end).max(oversize).unwrap_or(0))
+                self.check_expired(*log, time, true)?;
+                if bytes_max > 0 { self.model.check_size(*log, bytes_max) } else { Ok(()) }
             };
             let Err(violation) = logs.iter().try_for_each(check) else { break };
             // Only a checkpoint lets the log go, and only a write causes one.
@@ -290,8 +197,45 @@ impl Run {
                 };
                 self.must("write", async |admin| admin.put_subscription_group(write.clone()).await).await?;
             }
-            patience.wait(violation).await?;
+            cleaning.wait(&logs, violation).await?;
         }
         Ok(())
+    }
+
+    fn check_expired(&self, log: Log, time: Millis, is_hour: bool) -> Checked {
+        let end_at = |time| self.retention.end_at(log.broker_group, time);
+        self.model.check_expired(log, (self.retention.rules.ages(), is_hour), end_at, time)
+    }
+
+    /// Waits until the retention of topics and dead letters has been applied, which needs no hour and no other write.
+    pub(super) async fn check_own_retention(&mut self) -> Checked {
+        let (time, ages, mut cleaning) = (servers::now(), self.retention.rules.ages(), Cleaning::new());
+        let has_own = |info: &TopicInfo| ages.replacement(&info.name, info.retention_s).is_some();
+        // Below the watermark, retention waits for an absent member.
+        while self.copies.values().any(has_own) && self.cluster.stopped.is_none() {
+            let logs = self.measure_members().await?;
+            let Err(violation) = logs.iter().try_for_each(|log| self.check_expired(*log, time, false)) else {
+                break;
+            };
+            cleaning.wait(&logs, violation).await?;
+            self.audit(true).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the usage that one broker group reports of its topics.
+    pub(super) async fn check_usage(&mut self) -> Checked {
+        let (group, patience) =
+            (*self.dice.choose(&self.broker_groups).expect("a broker group"), Patience::new());
+        loop {
+            let list = async |admin: &mq_client::admin::Admin| {
+                admin.topics_with_usage(group, &Default::default()).await
+            };
+            let topics = self.must("list topics", list).await?;
+            let check = |info: &TopicInfo| self.model.check_usage(&info.name, group, &usage_of(info));
+            let Err(violation) = topics.iter().try_for_each(check) else { return Ok(()) };
+            patience.wait(violation).await?;
+            self.audit(true).await?;
+        }
     }
 }

@@ -14,10 +14,10 @@ use mq_store::fs::CrashingFs;
 
 use super::consume::Consumer;
 use super::faults::DAY;
-use super::plan::{DEFAULT_ATTEMPTS, GroupPlan, Large, Style, TopicPlan};
+use super::plan::{GroupPlan, Large, TopicPlan};
 use super::pull::records;
+use super::retention::Rules;
 use super::servers::DATA;
-use super::space::Rules;
 use super::wire::{self, Failure, Reply, Stub, duration, resource};
 use super::{Outcome, Patience, Run, verify_body};
 
@@ -95,7 +95,7 @@ impl Run {
         if std::mem::take(&mut self.retention.has_purged) { self.read_back_all().await } else { Ok(()) }
     }
 
-    async fn read_back_all(&mut self) -> Checked {
+    pub(super) async fn read_back_all(&mut self) -> Checked {
         self.faults.is_suspended = true;
         let queues = self.model.topics.values().flat_map(|topic| &topic.queues);
         for (id, mut offset, end) in
@@ -155,19 +155,8 @@ impl Run {
         // An ordered group gets other messages one batch at a time.
         for (is_ordered, topics) in [(is_ordered, vec!["fifo".to_owned()]), (false, topics)] {
             let name = format!("newcomer{}", self.consumers.len());
-            let (style, filters, from_first, max_attempts) = (Style::Simple, false, true, DEFAULT_ATTEMPTS);
-            let plan = GroupPlan {
-                name,
-                style,
-                topics,
-                filters,
-                is_ordered,
-                from_first,
-                max_attempts,
-                poison_percent: 0,
-                failure_percent: 0,
-            };
-            self.consumers.push(Consumer::new(&plan));
+            self.consumers
+                .push(Consumer::new(&GroupPlan { is_ordered, ..GroupPlan::reliable(name, topics) }));
             count += self.consume_all(self.consumers.len() - 1).await?;
         }
         Ok(Some(format!("{count} messages")))
@@ -198,15 +187,21 @@ impl Run {
             "a broker's checkpoint differs from its state: {difference:?}"
         );
         for broker_group in self.broker_groups.clone() {
-            let report = self.must("verify", async |admin| admin.digest(broker_group, 0, None).await).await?;
-            require!(
-                Balance,
-                report.is_equal(),
-                "the members of {broker_group} differ: {:?}",
-                report.difference
-            );
+            self.verify(broker_group).await?;
         }
         Ok(Some(String::new()))
+    }
+
+    pub(super) async fn verify(&mut self, broker_group: &str) -> Checked {
+        let report = self.must("verify", async |admin| admin.digest(broker_group, 0, None).await).await?;
+        let errors = Vec::from_iter(report.members.iter().filter_map(|member| member.parts.as_ref().err()));
+        require!(
+            Balance,
+            report.is_equal(),
+            "the members of {broker_group} differ: {:?} {errors:?}",
+            report.difference
+        );
+        Ok(())
     }
 
     async fn reload_name_servers(&mut self) -> Checked {

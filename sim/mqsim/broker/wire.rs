@@ -283,7 +283,7 @@ impl Run {
         loop {
             match request(&self.admin).await {
                 Err(error @ (AdminError::Unavailable(_) | AdminError::Failed(_)))
-                    if self.faults.is_disturbed =>
+                    if self.faults.is_disturbed || self.faults.is_damaged =>
                 {
                     patience
                         .wait(violation!(Progress, "an operator's request keeps failing: {error}"))

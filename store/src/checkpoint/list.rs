@@ -3,12 +3,14 @@
 //! ```text
 //!  0 "MQCL"
 //!  4 version u16
-//!  6 flags u16            0
+//!  6 flags u16            1 = the log has been thinned
 //!  8 applied term u64     C, as in the checkpoint record
 //! 16 applied index u64
 //! 24 state files u32, queues u32
 //!    state file*          name length u16, name, bytes u64, crc32c u32           sorted by name
 //!    queue*               topic u32, incarnation u32, queue u32, min u64, next u64   sorted by queue
+//!    if thinned           floor offset u64, floor index u64, kept files u32
+//!    kept file*           segment u64, generation u64, bytes u64, crc32c u32      sorted by segment
 //!    crc32c u32           of everything before it                                little-endian
 //! ```
 //!
@@ -19,6 +21,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::IoSlice;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Buf;
@@ -26,10 +29,12 @@ use parking_lot::Mutex;
 
 use crate::consume_queue::QueueId;
 use crate::fs::{FileSystem, OpenMode};
-use crate::{EntryId, QueueOffset, StoreError};
+use crate::kept::{KeptFile, KeptList, KeptName};
+use crate::{EntryId, LogIndex, LogOffset, QueueOffset, StoreError};
 
 const MAGIC: &[u8; 4] = b"MQCL";
 const VERSION: u16 = 1;
+const THINNED: u16 = 1;
 const READ_BYTES: usize = 1 << 20;
 const WRITE_BYTES: usize = 60 << 10;
 /// Number of files verified in parallel.
@@ -57,6 +62,7 @@ pub struct QueueRange {
 pub(super) struct FileList {
     pub files: Vec<StateFile>,
     pub queues: Vec<QueueRange>,
+    pub kept: Option<Arc<KeptList>>,
 }
 
 impl FileList {
@@ -81,7 +87,7 @@ impl FileList {
             };
             files.push(StateFile { name, len, crc });
         }
-        Ok(Self { files, queues })
+        Ok(Self { files, queues, kept: None })
     }
 
     pub fn encode(&self, applied: EntryId) -> Vec<u8> {
@@ -111,7 +117,7 @@ impl FileList {
     ) -> Result<(), E> {
         let (mut bytes, mut crc) = (Vec::from(MAGIC), 0);
         bytes.extend(VERSION.to_le_bytes());
-        bytes.extend(0_u16.to_le_bytes());
+        bytes.extend(if self.kept.is_some() { THINNED } else { 0 }.to_le_bytes());
         bytes.extend(applied.term.0.to_le_bytes());
         bytes.extend(applied.index.0.to_le_bytes());
         bytes.extend((self.files.len() as u32).to_le_bytes());
@@ -122,17 +128,31 @@ impl FileList {
             bytes.extend(len.to_le_bytes());
             bytes.extend(crc.to_le_bytes());
         }
-        for QueueRange { id, min, next } in &self.queues {
+        let mut emit_if_full = |bytes: &mut Vec<u8>| {
             if bytes.len() >= WRITE_BYTES {
-                crc = crc32c::crc32c_append(crc, &bytes);
-                emit(&bytes)?;
+                crc = crc32c::crc32c_append(crc, bytes);
+                emit(bytes)?;
                 bytes.clear();
             }
+            Ok(())
+        };
+        for QueueRange { id, min, next } in &self.queues {
+            emit_if_full(&mut bytes)?;
             for number in [id.topic_id, id.incarnation, id.queue] {
                 bytes.extend(number.to_le_bytes());
             }
             bytes.extend(min.0.to_le_bytes());
             bytes.extend(next.0.to_le_bytes());
+        }
+        if let Some(KeptList { floor: (offset, index), files }) = self.kept.as_deref() {
+            bytes.extend([offset.0, index.0].into_iter().flat_map(u64::to_le_bytes));
+            bytes.extend((files.len() as u32).to_le_bytes());
+            for KeptFile { name, len, crc } in files {
+                emit_if_full(&mut bytes)?;
+                bytes
+                    .extend([name.segment.0, name.generation.0, *len].into_iter().flat_map(u64::to_le_bytes));
+                bytes.extend(crc.to_le_bytes());
+            }
         }
         bytes.extend(crc32c::crc32c_append(crc, &bytes).to_le_bytes());
         emit(&bytes)
@@ -147,13 +167,15 @@ impl FileList {
         let mut rest = body.strip_prefix(MAGIC).ok_or_else(|| corrupted("unknown magic"))?;
         let header =
             (rest.try_get_u16_le(), rest.try_get_u16_le(), rest.try_get_u64_le(), rest.try_get_u64_le());
-        let (Ok(VERSION), Ok(0), Ok(term), Ok(index)) = header else {
+        let (Ok(VERSION), Ok(flags @ (0 | THINNED)), Ok(term), Ok(index)) = header else {
             return Err(corrupted("an invalid header"));
         };
         if EntryId::new(term, index) != applied {
             return Err(corrupted(&format!("the list of {term}-{index}, not of {applied}")));
         }
-        decode_entries(&mut rest).filter(|_| rest.is_empty()).ok_or_else(|| corrupted("a length mismatch"))
+        decode_entries(&mut rest, flags)
+            .filter(|_| rest.is_empty())
+            .ok_or_else(|| corrupted("a length mismatch"))
     }
 
     /// Verifies the names, lengths and checksums of all files in the `state` directory.
@@ -215,7 +237,7 @@ fn checksum(fs: &dyn FileSystem, path: &Path) -> Result<(u64, u32), StoreError> 
     }
 }
 
-fn decode_entries(buf: &mut &[u8]) -> Option<FileList> {
+fn decode_entries(buf: &mut &[u8], flags: u16) -> Option<FileList> {
     let (files, queues) = (buf.try_get_u32_le().ok()?, buf.try_get_u32_le().ok()?);
     let mut list = FileList::default();
     for _ in 0..files {
@@ -229,12 +251,30 @@ fn decode_entries(buf: &mut &[u8]) -> Option<FileList> {
         let (min, next) = (QueueOffset(entry.get_u64_le()), QueueOffset(entry.get_u64_le()));
         list.queues.push(QueueRange { id, min, next });
     }
+    if flags == THINNED {
+        let mut head = buf.split_off(..2 * 8 + 4)?;
+        let floor = (LogOffset(head.get_u64_le()), LogIndex(head.get_u64_le()));
+        let files = (0..head.get_u32_le()).map(|_| {
+            let mut entry = buf.split_off(..3 * 8 + 4)?;
+            let name =
+                KeptName { segment: LogOffset(entry.get_u64_le()), generation: LogIndex(entry.get_u64_le()) };
+            Some(KeptFile { name, len: entry.get_u64_le(), crc: entry.get_u32_le() })
+        });
+        list.kept = Some(Arc::new(KeptList { floor, files: files.collect::<Option<_>>()? }));
+    }
     Some(list)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn kept(count: u64) -> Option<Arc<KeptList>> {
+        let name = |number| KeptName { segment: LogOffset(number << 30), generation: LogIndex(number + 9) };
+        let files =
+            (0..count).map(|number| KeptFile { name: name(number), len: number + 1, crc: 5 }).collect();
+        Some(Arc::new(KeptList { floor: (LogOffset(count << 30), LogIndex(6)), files }))
+    }
 
     /// Verifies up to 512 MiB of state in eight files, as at startup, and detects a single wrong byte.
     #[test]
@@ -250,7 +290,7 @@ mod tests {
             std::fs::write(dir.path().join(&name), &block).expect("written");
             StateFile { name, len: size as u64, crc }
         };
-        let list = FileList { files: (0..8).map(file).collect(), queues: Vec::new() };
+        let list = FileList { files: (0..8).map(file).collect(), ..FileList::default() };
         let started = std::time::Instant::now();
         list.check(&crate::OsFileSystem, dir.path()).expect("intact");
         let took = started.elapsed();
@@ -271,7 +311,8 @@ mod tests {
     fn list_of_many_chunks_is_written_whole() {
         let range =
             |topic| QueueRange { id: QueueId::new(topic, 1, 0), min: QueueOffset(1), next: QueueOffset(2) };
-        let list = FileList { files: Vec::new(), queues: (0..80_000).map(range).collect() };
+        let list =
+            FileList { files: Vec::new(), queues: (0..80_000).map(range).collect(), kept: kept(70_000) };
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (path, applied) = (dir.path().join("files"), EntryId::new(2, 7));
         list.write(&crate::OsFileSystem, &path, applied).expect("written");
@@ -289,6 +330,7 @@ mod tests {
                 min: QueueOffset(4),
                 next: QueueOffset(1 << 33),
             }],
+            kept: kept(2),
         };
         let (path, applied) = (Path::new("files"), EntryId::new(2, 7));
         let bytes = list.encode(applied);

@@ -64,7 +64,7 @@ pub struct CheckpointPin {
     pub membership: Vec<u8>,
     /// Vote, log end and chain value.
     pub record: CheckpointRecord,
-    /// The checkpoint's own files, and the ConsumeQueue files up to its last entry.
+    /// The checkpoint's own files, the ConsumeQueue files up to its last entry, and its kept files.
     pub files: Vec<PinnedFile>,
     _guard: PinGuard,
 }
@@ -91,6 +91,11 @@ impl CheckpointPin {
             crc: Some(file.crc),
         }));
         files.extend(pinned_files(&list.queues).map(|(path, len)| PinnedFile { path, len, crc: None }));
+        files.extend(list.kept.iter().flat_map(|kept| &kept.files).map(|file| PinnedFile {
+            path: Path::new(crate::kept::DIR).join(file.name.to_string()),
+            len: file.len,
+            crc: Some(file.crc),
+        }));
         Self { applied, membership, record, files, _guard: guard }
     }
 

@@ -179,20 +179,20 @@ impl QueueTable {
     /// units published and the state written, so that the result is deterministic. Files are deleted once no
     /// retained checkpoint needs them.
     pub fn drop_below(&self, floor: LogOffset) -> Result<(), StoreError> {
-        self.queues().into_iter().try_for_each(|id| self.drop_queue_below(id, floor))
+        self.queues()
+            .into_iter()
+            .try_for_each(|id| self.first_at(id, floor).map(|min| self.raise_minimum(id, min)))
     }
 
-    /// Like [`QueueTable::drop_below`], for one queue.
+    /// Like [`QueueTable::drop_below`], for one queue whose new minimum is known.
     #[doc(hidden)]
-    pub fn drop_queue_below(&self, id: QueueId, floor: LogOffset) -> Result<(), StoreError> {
-        let low = self.first_at(id, floor)?.0;
+    pub fn raise_minimum(&self, id: QueueId, QueueOffset(low): QueueOffset) {
         if let Some(queue) = self.0.queue(id).filter(|queue| low > queue.range().0) {
             queue.raise(low);
             let mut writer = self.0.writer.lock();
             writer.trimmed.insert(id);
             writer.range_changed(id);
         }
-        Ok(())
     }
 
     /// Returns the first queue offset whose message is at or after `floor`, or the next offset if none is.

@@ -42,7 +42,7 @@ const _: () = assert!(PER_BLOCK == 255);
 
 /// The contents of block 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(crate) struct Header {
     pub segment: LogOffset,
     pub from: LogOffset,
     pub to: LogOffset,
@@ -98,7 +98,7 @@ impl Header {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct IndexFile {
+pub(crate) struct IndexFile {
     pub path: PathBuf,
     pub header: Header,
     /// Created by the first lookup, and shared by all clones.
@@ -208,7 +208,7 @@ fn check(path: &Path, segment: LogOffset, number: u64, block: &[u8]) -> Result<(
 }
 
 /// Reads entries by number, caching the last block.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     file: Arc<dyn File>,
     header: Header,
     block: Option<(u64, Box<[u8; BLOCK]>)>,
@@ -244,7 +244,7 @@ impl Reader {
 }
 
 /// Atomically and durably writes sorted entries to a new file at `path`.
-pub(super) fn write(
+pub(crate) fn write(
     fs: &dyn FileSystem,
     path: &Path,
     header: Header,

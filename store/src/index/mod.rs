@@ -18,7 +18,7 @@
 //! - Blocks are verified on read. On corruption, lookups wait while the segment's index is rebuilt.
 //! - Files get their final name only when complete and synced.
 
-mod file;
+pub(crate) mod file;
 mod follow;
 mod segments;
 

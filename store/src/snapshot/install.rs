@@ -4,6 +4,7 @@
 //!  <group>/commitlog       <group>/commitlog.new       complete, everything in it synced
 //!  <group>/consumequeue    <group>/consumequeue.new    (neither: a group without queues)
 //!  <group>/state           <group>/state.new
+//!  <group>/kept            <group>/kept.new            (only if the snapshot has kept files)
 //!
 //!  X.old removed ──► intent synced ──► per directory: X → X.old, synced, X.new → X, synced ──► meta synced, without intent
 //!  ──► X.old removed
@@ -20,10 +21,11 @@ use std::path::PathBuf;
 
 use crate::error::Result;
 use crate::group_files::{GroupFiles, GroupMeta, Intent};
+use crate::kept::DIR as KEPT;
 use crate::{EntryId, LogOffset, StoreError};
 
 /// Directories of a group that a snapshot replaces as a whole.
-const DIRS: [&str; 3] = ["commitlog", "consumequeue", "state"];
+const DIRS: [&str; 4] = ["commitlog", "consumequeue", "state", KEPT];
 /// Absent in a group without queues.
 const QUEUES: &str = "consumequeue";
 /// Suffix of a staged directory.
@@ -113,7 +115,7 @@ fn check(files: &GroupFiles, meta: &GroupMeta, install: Install) -> Result<()> {
     let fs = files.fs();
     for name in DIRS {
         let Paths { current, new, old: _ } = paths(files, name);
-        let needed = name != QUEUES || fs.exists(&current)?;
+        let needed = name != KEPT && (name != QUEUES || fs.exists(&current)?);
         if needed && !fs.exists(&new)? {
             return Err(StoreError::corrupt(&new, 0, "a staged directory", "none"));
         }
@@ -129,7 +131,7 @@ fn swap(files: &GroupFiles, name: &str) -> Result<()> {
             fs.sync_dir(files.dir())?;
         }
         fs.rename(&new, &current)?;
-    } else if name != QUEUES && !fs.exists(&current)? {
+    } else if ![QUEUES, KEPT].contains(&name) && !fs.exists(&current)? {
         return Err(StoreError::corrupt(&current, 0, "an installed or staged directory", "none"));
     }
     // Sync even without a rename: a crashed process may have left one unsynced.

@@ -7,6 +7,7 @@ use crate::checkpoint::{CheckpointPin, PinnedFile, checkpoint_dir_name, is_recor
 use crate::commit_log::{CommitLog, SegmentOutline};
 use crate::error::Result;
 use crate::fs::{FileSystem, OpenMode};
+use crate::kept::DIR as KEPT;
 use crate::{EntryId, LogOffset, StoreError};
 
 /// Maximum number of files in a manifest.
@@ -37,7 +38,7 @@ pub struct Manifest {
     pub chain: u32,
     /// Segments of the log, oldest first; the last one up to S.
     pub segments: Vec<SegmentOutline>,
-    /// State and queue files, excluding member-specific ones.
+    /// State, queue and kept files, excluding member-specific ones.
     pub files: Vec<ShippedFile>,
 }
 
@@ -103,9 +104,11 @@ impl Manifest {
         let mut seen = BTreeSet::new();
         for file in &self.files {
             let plain = file.path.components().all(|part| matches!(part, Component::Normal(_)));
-            let known = file.path.starts_with(&state) || file.path.starts_with("consumequeue");
+            let known = [&state, Path::new("consumequeue"), Path::new(KEPT)]
+                .iter()
+                .any(|dir| file.path.starts_with(dir));
             if !plain || !known || is_record(&file.path) || !seen.insert(&file.path) {
-                let expected = format!("files below {} and consumequeue, each once", state.display());
+                let expected = format!("files below {}, consumequeue and {KEPT}, each once", state.display());
                 let path = Path::new("manifest of another member");
                 return Err(StoreError::corrupt(path, 0, expected, file.path.display().to_string()));
             }

@@ -3,13 +3,14 @@
 //! ```text
 //! <group>/staging/commitlog/<segment>          frames, each checked against the chain before it is written
 //! <group>/staging/consumequeue/…               as the manifest lists them
+//! <group>/staging/kept/…
 //! <group>/staging/state/cp-<S>/{files,state/…}
 //! ```
 //!
 //! The staged files are the only record of progress. After a disconnect, crash or change of sender, each is
 //! verified again and resumed after its valid prefix. Files not in the new manifest are deleted.
 //!
-//! Local segments and queue files that match the manifest are not fetched, but hard-linked once the group is
+//! Local segments, queue files and kept files that match the manifest are not fetched, but hard-linked once the group is
 //! closed ([`Staging::install`]).
 
 use std::collections::BTreeSet;
@@ -27,6 +28,7 @@ use crate::commit_log::{CommitLog, SegmentOutline, SegmentWriter};
 use crate::error::Result;
 use crate::fs::{File, FileSystem, OpenMode, create_dir_durably, write_file};
 use crate::group_files::{GroupFiles, VoteRecord};
+use crate::kept::DIR as KEPT;
 use crate::{LogOffset, StoreError};
 
 const STAGING_DIR: &str = "staging";
@@ -97,7 +99,9 @@ impl Staging {
             }
             let file = staging.manifest.files[at].clone();
             let local = staging.files.dir().join(&file.path);
-            if file.path.starts_with(QUEUES) && staging.begins_with(&local, &file) {
+            if [QUEUES, KEPT].iter().any(|dir| file.path.starts_with(dir))
+                && staging.begins_with(&local, &file)
+            {
                 staging.local_files.insert(file.path);
             } else if !staging.has_file(&file)? {
                 staging.missing.push(Part::File(at));
@@ -198,12 +202,12 @@ impl Staging {
         let record = CheckpointRecord { vote, log_end: self.manifest.log_end, chain: self.manifest.chain };
         let (path, bytes) = record_file(self.manifest.snapshot, &record);
         write_file(&*fs, &self.path(&path), OpenMode::Create, &bytes)?;
-        for directory in [COMMITLOG, "state", QUEUES] {
+        for directory in [COMMITLOG, "state", QUEUES, KEPT] {
             if fs.exists(&staged(directory))? {
                 sync_dirs(&*fs, &staged(directory))?;
             }
         }
-        for directory in [COMMITLOG, "state", QUEUES] {
+        for directory in [COMMITLOG, "state", QUEUES, KEPT] {
             if fs.exists(&staged(directory))? {
                 fs.rename(&staged(directory), &self.files.dir().join(format!("{directory}{STAGED}")))?;
             }

@@ -448,7 +448,7 @@ fn each_checkpoint_lists_the_ranges_at_its_own_entry() {
     assert_eq!(listed(), [(QUEUE, 0, 1), (quiet, 0, 1), (deleted, 0, 1)]);
     drop(node.store.begin_checkpoint(&node.queues, record(1)).expect("begin"));
     apply(&node, 2).expect("apply");
-    node.queues.drop_queue_below(quiet, LogOffset(1)).expect("trim");
+    node.queues.raise_minimum(quiet, node.queues.first_at(quiet, LogOffset(1)).expect("a queue"));
     node.store.checkpoint(&node.queues, record(2)).expect("checkpoint");
     assert_eq!(listed(), [(QUEUE, 0, 3), (quiet, 1, 1)]);
 }

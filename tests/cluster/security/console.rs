@@ -319,9 +319,23 @@ fn console_without_authentication_rejects_other_sites_and_escapes_text() {
         (200, "/message?topic=t&offset=0".to_owned()),
         (200, format!("/topics?filter={MARKUP}")),
         (400, format!("POST /topics/new topic={MARKUP}")),
+        (400, format!("POST /topic/edit topic=t&retention={MARKUP}")),
     ] {
         let page = browser.expect(status, &request);
         assert!(page.contains(ESCAPED) && !page.contains("<script>"), "{request}: {page}");
         assert!(page.contains("content-security-policy: default-src 'none'") && page.contains("nosniff"));
     }
+    retention_is_set_and_shown(&browser);
+}
+
+fn retention_is_set_and_shown(browser: &Browser) {
+    assert!(browser.expect(400, "POST /topics/new topic=brief&retention=0s").contains("1s to 3650d"));
+    browser.expect(303, "POST /topics/new topic=brief&retention=90m");
+    browser.expect(303, "POST /topic/send topic=brief&body=b");
+    for view in ["/topics?filter=brief", "/topic?topic=brief"] {
+        let page = browser.expect(200, view);
+        assert!(page.contains("<td>90m</td>") && page.contains("No subscriber yet"), "{view}: {page}");
+    }
+    browser.expect(303, "POST /topic/edit topic=brief&retention=default&was_retention=90m");
+    assert!(browser.expect(200, "/topic?topic=brief").contains("<td>default</td>"));
 }

@@ -60,6 +60,8 @@ pub struct Stored {
     pub number: u64,
     pub store_time: Millis,
     pub log_offset: u64,
+    pub offset_id: u64,
+    pub is_pointer: bool,
 }
 
 impl Model {
@@ -76,7 +78,9 @@ impl Model {
     pub fn withdrawn(&mut self, number: u64) -> Checked {
         let places = self.messages.get(&number).map_or(&[][..], |sent| &sent.places);
         require!(Balance, places.is_empty(), "message {number} was withdrawn, but is at {places:?}");
-        self.promises.remove(&number);
+        if self.promises.remove(&number).iter().flatten().any(|promise| promise.cause == Cause::Transaction) {
+            self.abandoned += self.record_bytes(number).1;
+        }
         Ok(())
     }
 
@@ -130,6 +134,8 @@ impl Model {
             cause: Cause::Send,
             store_time: 0,
             log_offset: 0,
+            offset_id: 0,
+            is_pointer: false,
             matches: true,
             key: None,
             is_released: true,
@@ -141,7 +147,7 @@ impl Model {
 
     /// Records the next entry of a queue, which must keep a promise.
     pub fn stored(&mut self, id: &QueueId, stored: Stored) -> Checked {
-        let Stored { offset, number, store_time, log_offset } = stored;
+        let Stored { offset, number, store_time, log_offset, offset_id, is_pointer } = stored;
         let known = self.queue(id).map_or(0, |queue| queue.entries.len());
         require!(Balance, offset == known, "{id:?} continues at {offset} instead of {known}");
         let message =
@@ -179,6 +185,8 @@ impl Model {
             cause,
             store_time,
             log_offset,
+            offset_id,
+            is_pointer,
             matches,
             key,
             is_released: false,

@@ -29,7 +29,7 @@ exceptions! {
     ExpiredTransaction = "The message of an expired transaction is never delivered";
     SlowClockInTie = "If a leader restarts while the third voter is down, a clock that is behind";
     LeftAfterDeletion = "A deleted name keeps a few rows";
-    SpaceBehindUnread = "is freed up to the oldest message that is still needed";
+    SpaceBehindUnread = "keeps the rest of its own queue";
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ pub mod positions;
 mod pulls;
 mod reports;
 mod retention;
+mod space;
 mod topic;
 mod violation;
 
@@ -27,7 +28,8 @@ pub use arrivals::{Cause, Promise, Stored};
 pub use deliveries::Delivery;
 pub use exception::Exception;
 pub use reports::{QueueReport, TopicReport};
-pub use retention::{Log, Permits};
+pub use retention::{Ages, Permits};
+pub use space::{Holder, Log, Usage};
 pub use topic::{Entry, Fate, Lease, Outcome, Place, Queue, QueueId, Reason, Slot, Topic};
 pub use violation::{Checked, Property, Violation};
 
@@ -79,6 +81,8 @@ pub struct Model {
     disturbed_at: Millis,
     /// The topics that have been restored or deleted.
     reused: BTreeSet<String>,
+    /// The bytes of the transactions that have ended without their message, and may have expired before.
+    abandoned: u64,
 }
 
 impl Model {

@@ -205,6 +205,7 @@ impl Model {
     pub fn retired(&mut self, broker_group: &str) {
         for topic in self.topics.values_mut() {
             topic.queues.retain(|id, _| id.broker_group != broker_group);
+            topic.retention.remove(broker_group);
         }
         self.topics.retain(|_, topic| !topic.queues.is_empty());
         self.messages

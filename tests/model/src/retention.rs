@@ -1,33 +1,69 @@
-//! Which entries retention may delete, and which it must.
+//! Which entries retention may delete.
 
 use crate::{
-    CLOCK_TOLERANCE, Cause, Checked, Exception, Fate, Millis, Model, Outcome, QueueId, Reason,
-    dead_letter_owner, require,
+    CLOCK_TOLERANCE, Checked, Exception, Fate, Millis, Model, Outcome, QueueId, Reason, dead_letter_owner,
+    require,
 };
 
-/// The bytes that a record has beside its body.
-const RECORD_OVERHEAD: u64 = 600;
+/// A broker's settings for the age of messages.
+#[derive(Clone, Copy, Debug)]
+pub struct Ages {
+    pub reserved: Millis,
+    /// 0 if dead letters have no setting of their own.
+    pub dead_letters: Millis,
+}
+
+impl Ages {
+    /// Returns the retention that replaces `reserved` for a topic whose own setting is `own`.
+    pub fn replacement(self, topic: &str, own: Millis) -> Option<Millis> {
+        let dead_letters = dead_letter_owner(topic).map(|_| self.dead_letters);
+        [own].into_iter().chain(dead_letters).find(|age| *age > 0)
+    }
+}
 
 /// The retention rules that may have applied since the last purges were booked.
 #[derive(Clone, Debug, Default)]
 pub struct Permits {
-    pub reserved: Millis,
-    /// For each broker group with a size limit, the log offset below which it may delete.
+    pub ages: Vec<Ages>,
+    /// The earlier settings of topics, each for one broker group.
+    pub former: Vec<(String, &'static str, Millis)>,
+    /// For each broker group that may have exceeded a size limit, the log offset below which it may delete.
     pub oversize: Vec<(&'static str, u64)>,
     pub is_disk_full: bool,
     pub deletes_when_full: bool,
 }
 
-/// The log of a broker group.
-#[derive(Clone, Copy, Debug)]
-pub struct Log {
-    pub broker_group: &'static str,
-    pub start: u64,
-    pub end: u64,
-    pub segment_size: u64,
+impl Permits {
+    /// Returns the shortest retention that a queue may have had, if its topic's own is now `own`.
+    fn reserved(&self, id: &QueueId, own: Millis) -> Millis {
+        let former =
+            self.former.iter().filter(|(topic, name, _)| (topic, *name) == (&id.topic, id.broker_group));
+        let with_ages =
+            |own| self.ages.iter().map(move |ages| ages.replacement(&id.topic, own).unwrap_or(ages.reserved));
+        former.map(|(.., own)| *own).chain([own]).flat_map(with_ages).min().unwrap_or(0)
+    }
 }
 
 impl Model {
+    /// Returns the own retention of a queue's topic, or 0.
+    pub(crate) fn own_retention(&self, id: &QueueId) -> Millis {
+        self.topics[&id.topic].retention.get(id.broker_group).copied().unwrap_or(0)
+    }
+
+    /// Checks the own retention that a copy of a topic reports. A new copy gets that of another, except that the broker may
+    /// create a retry or dead-letter topic without one.
+    pub fn retention_listed(&mut self, name: &str, broker_group: &'static str, own: Millis) -> Checked {
+        let known = &mut self.topics.entry(name.to_owned()).or_default().retention;
+        let is_right = match known.get(broker_group) {
+            Some(set) => *set == own,
+            None if own == 0 && (known.is_empty() || name.starts_with('%')) => true,
+            None => known.values().any(|other| *other == own),
+        };
+        require!(Balance, is_right, "{name} has a retention of {own} in {broker_group}, but had {known:?}");
+        known.insert(broker_group, own);
+        Ok(())
+    }
+
     /// Returns whether an entry is certain to be needed, as `docs/operations/disks.md` defines it.
     pub(crate) fn is_needed(&self, id: &QueueId, at: usize) -> bool {
         let (topic, round) = (&self.topics[&id.topic], Some(self.round));
@@ -80,7 +116,8 @@ impl Model {
 
     fn check_purge(&mut self, id: &QueueId, at: usize, permits: &Permits) -> Checked {
         let (entry, is_needed) = (&self.topics[&id.topic].queues[id].entries[at], self.is_needed(id, at));
-        let is_old = entry.store_time + permits.reserved <= self.now + CLOCK_TOLERANCE;
+        let reserved = permits.reserved(id, self.own_retention(id));
+        let is_old = entry.store_time + reserved <= self.now + CLOCK_TOLERANCE;
         let is_beyond = permits
             .oversize
             .iter()
@@ -89,7 +126,7 @@ impl Model {
         require!(
             Balance,
             is_old || is_beyond || is_cleaned,
-            "{entry:?} at {at} in {id:?} (needed: {is_needed}) was purged at {} under {permits:?}",
+            "{entry:?} at {at} in {id:?} (needed: {is_needed}, reserved: {reserved}) was purged at {} under {permits:?}",
             self.now
         );
         self.exceptions.extend(is_needed.then_some(Exception::DeletedUnread));
@@ -115,65 +152,5 @@ impl Model {
                 slot.fate = Fate::Settled(Outcome::Skipped(Reason::Retention));
             }
         }
-    }
-
-    /// Returns the most bytes that can be pinned in a log whose entries below `offset` are gone.
-    fn pinned(&self, broker_group: &str, offset: u64) -> u64 {
-        let is_here = |name: Option<&str>| name.is_none_or(|name| name == broker_group);
-        let pending = self.promises.iter().filter(|(_, promises)| {
-            promises.iter().any(|promise| promise.cause != Cause::Send && is_here(promise.broker_group))
-        });
-        let queues = self
-            .topics
-            .values()
-            .flat_map(|topic| &topic.queues)
-            .filter(|(id, _)| id.broker_group == broker_group);
-        let entries = queues.flat_map(|(_, queue)| &queue.entries[queue.min..]);
-        let pointers = entries.filter(|entry| entry.cause != Cause::Send && entry.log_offset >= offset);
-        let numbers = pending.map(|(number, _)| *number).chain(pointers.filter_map(|entry| entry.number));
-        numbers.map(|number| self.messages[&number].message.bytes + RECORD_OVERHEAD).sum()
-    }
-
-    /// Fails while a log on a nearly full disk keeps much more than the part from the oldest needed entry on. Returns the topic of that entry if it keeps
-    /// sealed segments.
-    pub fn check_cleaned(&mut self, log: Log, deletes: bool) -> Checked<Option<String>> {
-        let queues = self
-            .topics
-            .values()
-            .flat_map(|topic| &topic.queues)
-            .filter(|(id, _)| id.broker_group == log.broker_group);
-        let oldest = queues.filter(|_| !deletes).filter_map(|(id, queue)| {
-            let at = (queue.min..queue.entries.len()).find(|at| self.may_be_needed(id, *at))?;
-            Some((queue.entries[at].log_offset, id.clone(), at))
-        });
-        let oldest = oldest.min();
-        let needed = oldest.as_ref().map_or(log.end, |oldest| oldest.0);
-        // A needed entry keeps its segment, with the pointers in it.
-        let pinned = self.pinned(
-            log.broker_group,
-            if oldest.is_some() { needed.saturating_sub(log.segment_size) } else { needed },
-        );
-        require!(
-            Space,
-            needed.saturating_sub(log.start) <= 2 * (pinned + log.segment_size),
-            "a full disk keeps {log:?}, although the oldest needed entry is {oldest:?} and at most {pinned} bytes are pinned"
-        );
-        self.exceptions.extend(oldest.is_some().then_some(Exception::SpaceBehindUnread));
-        Ok(oldest
-            .filter(|(offset, id, at)| self.is_needed(id, *at) && offset + 2 * log.segment_size < log.end)
-            .map(|(_, id, _)| id.topic))
-    }
-
-    /// Fails while a log keeps much of what is below `offset`, which the age or size rule covers.
-    pub fn check_expired(&self, log: Log, offset: u64) -> Checked {
-        // A pointer stays for as long as anything else in its segment.
-        let pinned = self.pinned(log.broker_group, offset.saturating_sub(log.segment_size));
-        let held = if pinned > 0 { ((log.end - log.start) / 4).max(2 * pinned) } else { 0 };
-        require!(
-            Space,
-            offset.saturating_sub(log.start) <= held + 2 * log.segment_size,
-            "{log:?} has expired below {offset}, and at most {pinned} bytes are pinned"
-        );
-        Ok(())
     }
 }

@@ -28,6 +28,10 @@ pub struct Entry {
     pub cause: Cause,
     pub store_time: Millis,
     pub log_offset: u64,
+    /// The physical offset by which clients know it.
+    pub offset_id: u64,
+    /// Whether it only points to an earlier record.
+    pub is_pointer: bool,
     /// Whether the tag filter selects it.
     pub matches: bool,
     /// The message group, and the [`Topic::layout`] at its send.
@@ -212,6 +216,8 @@ pub struct Topic {
     pub queues: BTreeMap<QueueId, Queue>,
     /// Rises with each change that breaks order.
     pub layout: u32,
+    /// The own retention of each broker group's copy, or 0.
+    pub retention: BTreeMap<&'static str, Millis>,
     pub(crate) balances: BTreeMap<String, Balance>,
     /// The round in which its first subscription began.
     pub(crate) first_subscribed: Option<u64>,

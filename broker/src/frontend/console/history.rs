@@ -125,9 +125,10 @@ impl History {
         self.progress.get(admin.cluster_progress(&cx, &request), is_large).await
     }
 
-    /// Returns all topics with their queues. The caller checks that the user may see them.
+    /// Returns all topics with their queues and usage. The caller checks that the user may see them.
     pub(super) async fn topic_list(&self, admin: &AdminService) -> Result<Arc<Reading<Topics>>> {
-        let (cx, request) = (context(), ListTopicsRequest { with_queues: true, ..Default::default() });
+        let (cx, request) =
+            (context(), ListTopicsRequest { with_queues: true, with_usage: true, ..Default::default() });
         let is_large =
             |all: &Topics| all.gaps.is_empty() && all.found.iter().any(|(_, one)| one.topics.len() >= LARGE);
         self.topic_list

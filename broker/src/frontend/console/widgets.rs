@@ -39,6 +39,27 @@ pub(super) fn duration(ms: Option<u64>) -> String {
     }
 }
 
+/// Formats a size in binary units.
+pub(super) fn size(bytes: Option<u64>) -> String {
+    let Some(bytes) = bytes else { return NONE.to_owned() };
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|&(shift, _): &(u32, &str)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Formats a topic's retention exactly, as its form reads it.
+pub(super) fn retention(seconds: u64) -> String {
+    match seconds {
+        0 => "default".to_owned(),
+        s if s.is_multiple_of(86_400) => format!("{}d", s / 86_400),
+        s if s.is_multiple_of(3_600) => format!("{}h", s / 3_600),
+        s if s.is_multiple_of(60) => format!("{}m", s / 60),
+        s => format!("{s}s"),
+    }
+}
+
 /// Formats Unix milliseconds in UTC, which the script converts to local time. 0 stands for no time.
 pub(super) fn time(ms: u64) -> Markup {
     const YEAR_10000: u64 = 253_402_300_800_000;
@@ -157,6 +178,11 @@ mod tests {
         assert_eq!([0, 999, 1_000, 12_034_005].map(count), ["0", "999", "1,000", "12,034,005"]);
         assert_eq!([Some(999), Some(61_000), None].map(duration), ["< 1 s", "1 min 1 s", NONE]);
         assert!(time(1_700_000_000_123).into_string().ends_with(">2023-11-14 22:13:20 UTC</time>"));
+        assert_eq!(
+            [Some(1_023), Some(1_536), Some(3 << 30), None].map(size),
+            ["1023 B", "1.5 KiB", "3.0 GiB", NONE]
+        );
+        assert_eq!([0, 90, 5_400, 7_200, 86_400].map(retention), ["default", "90s", "90m", "2h", "1d"]);
         assert_eq!(time(u64::MAX).into_string(), NONE);
     }
 }

@@ -122,11 +122,16 @@ impl ConsumeService {
     /// Reads the records. If they were already `proposed` they may count as delivered, so an unreadable
     /// record is omitted rather than costing the others a delivery attempt.
     async fn load(&self, locations: Vec<Location>, proposed: bool) -> Result<Vec<Loaded>, BrokerError> {
-        let offsets = locations.iter().map(|location| location.physical_offset).collect();
-        let records = &self.view.shared().records;
+        let entries = locations.iter().map(|location| (location.queue, location.physical_offset));
         let records = match proposed {
-            true => read::read_best_effort(records, offsets).await?,
-            false => read::read(records, offsets).await?,
+            true => {
+                read::read_best_effort(
+                    &self.view.shared().records,
+                    entries.map(|(_, offset)| offset).collect(),
+                )
+                .await?
+            }
+            false => read::read_entries(&self.view, entries.collect()).await?,
         };
         let loaded = locations.into_iter().zip(records);
         Ok(loaded.map(|(Location { queue, offset, .. }, stored)| Loaded { queue, offset, stored }).collect())

@@ -292,8 +292,8 @@ impl ConsumeService {
                 bytes += u64::from(unit.size);
             }
         }
-        let offsets = matches.iter().map(|(_, physical_offset)| *physical_offset).collect();
-        let records = read::read(&self.view.shared().records, offsets).await?;
+        let entries = matches.iter().map(|(_, physical_offset)| (id, *physical_offset)).collect();
+        let records = read::read_entries(&self.view, entries).await?;
         let mut messages = Vec::with_capacity(records.len());
         for ((offset, _), stored) in matches.into_iter().zip(records) {
             let Some(stored) = stored else { continue };

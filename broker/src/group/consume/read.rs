@@ -6,10 +6,12 @@ use bytes::Bytes;
 use mq_protocol::command;
 use mq_protocol::message::{MessageItem, MessagePointer, Record, properties};
 use mq_store::commit_log::ReadHint;
+use mq_store::seeded::ThinBug;
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, Unit};
 
 use crate::model::{BrokerError, Delivery, reconsume_times};
 use crate::state::epochs::Epochs;
+use crate::state::kept_writer::target_of;
 use crate::state::{RecordReader, Shared, StateView};
 
 /// A stored message as seen from one queue.
@@ -162,6 +164,41 @@ pub(crate) fn read_one(
     offset: LogOffset,
 ) -> Result<Option<StoredMessage>, BrokerError> {
     resolve(&records.epochs, offset, |at| records.read(at))
+}
+
+/// Fails if a queue still has the entry whose message a read has not found, because a consumer would pass it uncounted. Blocks
+/// on disk.
+pub(super) fn require_purged(shared: &Shared, queue: QueueId, offset: LogOffset) -> Result<(), BrokerError> {
+    let Some(position) = shared.queues.find(queue, offset)? else { return Ok(()) };
+    // Below feature level 11, a dead letter could point to a purged record.
+    let target = shared.records.read(offset)?.as_ref().and_then(target_of);
+    if target.is_some_and(|target| target < shared.retained.read().purged())
+        || ThinBug::UnreadableIsPurged.is_enabled()
+    {
+        return Ok(());
+    }
+    Err(BrokerError::Internal {
+        detail: format!("the record of entry {position} of queue {queue} is missing"),
+    })
+}
+
+/// Like [`read`], for entries of queues. `None` means that the entry was dropped too.
+pub(super) async fn read_entries(
+    view: &StateView,
+    entries: Vec<(QueueId, LogOffset)>,
+) -> Result<Vec<Option<StoredMessage>>, BrokerError> {
+    let shared = view.shared();
+    let found = read(&shared.records, entries.iter().map(|(_, offset)| *offset).collect()).await?;
+    let missing = Vec::from_iter(
+        entries.into_iter().zip(&found).filter_map(|(entry, found)| found.is_none().then_some(entry)),
+    );
+    if !missing.is_empty() {
+        let check = move || {
+            missing.into_iter().try_for_each(|(queue, offset)| require_purged(&shared, queue, offset))
+        };
+        tokio::task::spawn_blocking(check).await??;
+    }
+    Ok(found)
 }
 
 /// Returns the queue position of the message at a public offset. Blocks on disk.

@@ -9,6 +9,7 @@ use futures::future::{FutureExt as _, join_all};
 use mq_protocol::cluster::GetStatusResponse;
 use mq_raft::{GroupState, GroupStatusView, MemberView};
 use mq_runtime::ticks;
+use mq_store::seeded::ThinBug;
 use mq_store::{LogIndex, LogOffset};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -42,6 +43,9 @@ impl DiskReport {
 struct MemberProgress {
     applied: LogIndex,
     log_start: LogOffset,
+    kept_bytes: u64,
+    /// Whether it belongs to this node's incarnation of the group, and runs.
+    is_peer: bool,
     active_at: Instant,
 }
 
@@ -84,11 +88,46 @@ impl MemberMonitor {
         active.min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// Returns whether this member or a reachable one still has segments below `floor`.
-    pub(crate) fn any_starts_below(&self, status: &GroupStatusView, floor: LogOffset) -> bool {
-        let mut reachable = peers(status).filter(|member| self.fresh_report(member).is_some());
-        status.log_start < floor
-            || reachable.any(|member| self.progress(&status.group, &member.api_address).log_start < floor)
+    /// Returns whether this member or a reachable one still has segments below `floor`, or more than `kept_bytes`.
+    pub(crate) fn any_has_more(&self, status: &GroupStatusView, floor: LogOffset, kept_bytes: u64) -> bool {
+        let has_more = |(_, progress): (_, MemberProgress)| {
+            progress.log_start < floor || progress.kept_bytes > kept_bytes
+        };
+        status.log_start < floor || self.reachable(status).any(has_more)
+    }
+
+    fn reachable<'a>(
+        &'a self,
+        status: &'a GroupStatusView,
+    ) -> impl Iterator<Item = (DiskReport, MemberProgress)> + 'a {
+        let reports = peers(status).filter_map(|member| {
+            Some((self.fresh_report(member)?, self.progress(&status.group, &member.api_address)))
+        });
+        reports.filter(|(_, progress)| progress.is_peer)
+    }
+
+    /// Purges the applied segments that other members have already purged. A member with an exhausted disk cannot append the entry
+    /// that would free space, and one that has been absent may lack the room for a snapshot.
+    fn follow_retention_floor(&self, group: &BrokerGroup, status: &GroupStatusView) {
+        let others = Vec::from_iter(self.reachable(status));
+        let lacks_room = others.iter().any(|(disk, other)| {
+            other.log_start > status.log_end
+                && disk.used_percent + group.disk.used_percent() >= group.disk.refuse_percent()
+        });
+        let Ok(open) = group.open() else { return };
+        if !(group.disk.is_exhausted() || lacks_room || open.view.shared().records.kept.lacks_space()) {
+            return;
+        }
+        let below = safe_start(others.iter().map(|(_, other)| (other.log_start, other.kept_bytes)));
+        let (sealed, floor) = (open.view.sealed_segments(), open.view.floor());
+        match sealed.iter().rfind(|segment| segment.end <= below) {
+            Some(last) => group.raft.retention_floor().raise(last.last, last.end),
+            // It has thinned these segments, but cannot write the files or checkpoints after which they would go.
+            None if below.min(floor.offset) > status.log_start => {
+                group.raft.retention_floor().raise(floor.index, below.min(floor.offset))
+            }
+            None => {}
+        }
     }
 
     fn progress(&self, group: &str, api_address: &str) -> MemberProgress {
@@ -96,6 +135,8 @@ impl MemberMonitor {
         progress.unwrap_or(MemberProgress {
             applied: LogIndex(0),
             log_start: LogOffset(0),
+            kept_bytes: 0,
+            is_peer: false,
             active_at: self.started_at,
         })
     }
@@ -172,6 +213,7 @@ impl MemberMonitor {
                 return;
             }
             for (group, status) in statuses {
+                self.follow_retention_floor(group, &status);
                 let full = group.disk.is_above_watermark();
                 let shortfall = self.quorum_shortfall(&status, full, DiskReport::is_above_watermark);
                 let exhausted =
@@ -200,14 +242,13 @@ impl MemberMonitor {
         };
         for remote in status.groups {
             let Some(group) = groups.named(&remote.group) else { continue };
-            if group.disk.is_exhausted() && remote.group_uuid == group.raft.uuid() {
-                follow_retention_floor(group, LogOffset(remote.log_start));
-            }
-            let (applied, log_start) = (LogIndex(remote.applied_index), LogOffset(remote.log_start));
-            let mut members = self.progress.lock();
-            let entry = members.entry((remote.group, address.clone()));
-            let progress = entry.or_insert(MemberProgress { applied, log_start, active_at: self.started_at });
-            progress.log_start = log_start;
+            let (applied, mut members) = (LogIndex(remote.applied_index), self.progress.lock());
+            let is_peer =
+                remote.group_uuid == group.raft.uuid() && remote.state != GroupState::Stopped.as_str();
+            let (log_start, kept_bytes) = (LogOffset(remote.log_start), remote.kept_bytes);
+            let new = MemberProgress { applied, log_start, kept_bytes, is_peer, active_at: self.started_at };
+            let progress = members.entry((remote.group, address.clone())).or_insert(new);
+            (progress.log_start, progress.kept_bytes, progress.is_peer) = (log_start, kept_bytes, is_peer);
             let previous = std::mem::replace(&mut progress.applied, applied);
             if remote.state != GroupState::Stopped.as_str() && !report.exhausted {
                 progress.active_at = report.received_at;
@@ -233,14 +274,16 @@ impl MemberMonitor {
     }
 }
 
-/// Purges the applied segments that another member has already purged. A member with an exhausted disk cannot
-/// append the retention entry that would free space. This is safe because members purge only below a
-/// committed floor.
-fn follow_retention_floor(group: &BrokerGroup, log_start: LogOffset) {
-    let Ok(open) = group.open() else { return };
-    if let Some(last) = open.view.sealed_segments().iter().rfind(|segment| segment.end <= log_start) {
-        group.raft.retention_floor().raise(last.last, last.end);
-    }
+/// Returns the offset below which a member may delete segments without having thinned them, given each other member's log start and
+/// bytes of kept files. Members purge only below a committed floor. If there are kept files, the member will have to fetch them, so
+/// two others must have them.
+fn safe_start(others: impl Iterator<Item = (LogOffset, u64)>) -> LogOffset {
+    let mut others = Vec::from_iter(others);
+    others.sort_unstable_by_key(|(start, _)| std::cmp::Reverse(*start));
+    let suffices = |(before, (_, kept_bytes)): &(usize, (LogOffset, u64))| {
+        *before > 0 || *kept_bytes == 0 || ThinBug::OneCopySuffices.is_enabled()
+    };
+    others.into_iter().enumerate().find(suffices).map_or(LogOffset(0), |(_, (start, _))| start)
 }
 
 #[cfg(test)]
@@ -278,6 +321,16 @@ mod tests {
             monitor.disks.lock().insert(address.to_owned(), report);
         }
         monitor
+    }
+
+    #[test]
+    fn segments_with_kept_files_are_deleted_early_only_if_two_others_have_them() {
+        mq_store::seeded::admit().expect("a valid MQ_BUG");
+        let start = |others: &[(u64, u64)]| {
+            safe_start(others.iter().map(|(start, kept)| (LogOffset(*start), *kept))).0
+        };
+        assert_eq!([start(&[]), start(&[(9, 0)]), start(&[(9, 1)])], [0, 9, 0]);
+        assert_eq!([start(&[(5, 1), (9, 1)]), start(&[(5, 1), (9, 0)]), start(&[(0, 0), (9, 1)])], [5, 9, 0]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Finds out who needs the oldest segments, and tells an operator what to do about it. Everything here blocks on disk I/O.
+//! Finds out who needs the messages that stay, and tells an operator what to do about it. Everything here blocks on disk I/O.
 
 use std::ops::Range;
 
@@ -35,7 +35,7 @@ pub(super) fn settled(view: &StateView, segments: &[SealedSegment]) -> Result<Se
 }
 
 /// Returns the number of leading `segments` in which a queue has no entry that is needed.
-pub(super) fn settled_in(
+fn settled_in(
     shared: &Shared,
     needs: &Needs<'_>,
     topic: &Topic,
@@ -78,6 +78,34 @@ fn describe(view: &StateView, topic: &Topic, need: Need) -> String {
     }
 }
 
+/// Names what holds the most bytes, unless all that is needed has fewer than `bytes_min`. `pending` are the bytes of the pending
+/// messages, and one of them.
+pub(super) fn largest(
+    view: &StateView,
+    (pending, pin): (u64, Option<RecordPin>),
+    bytes_min: u64,
+) -> Result<Option<String>, StoreError> {
+    let topics = view.topics();
+    let usage = view.measure(&topics)?;
+    let all = pending + usage.iter().map(|usage| usage.needed_bytes).sum::<u64>();
+    let largest =
+        topics.iter().zip(usage).filter_map(|(topic, usage)| Some((usage.needed_bytes, topic, usage.need?)));
+    let (bytes, holder) = match (largest.max_by_key(|(bytes, ..)| *bytes), pin) {
+        _ if all < bytes_min => return Ok(None),
+        (Some((bytes, topic, need)), _) if bytes >= pending => (bytes, describe(view, topic, need)),
+        (_, Some(pin)) => (pending, describe_pending(&view.shared(), &pin)?),
+        _ => return Ok(None),
+    };
+    Ok(Some(format!("{} are still needed, and {} of them because {holder}", in_units(all), in_units(bytes))))
+}
+
+fn in_units(bytes: u64) -> String {
+    match bytes {
+        ..0xa0_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        _ => format!("{} MiB", bytes >> 20),
+    }
+}
+
 /// Names a typical holder of the records in `range` that are pinned from above it.
 pub(super) fn describe_pins(view: &StateView, range: Range<LogOffset>) -> Result<String, StoreError> {
     let (shared, pins) = (view.shared(), view.pins_between((range.start, range.end), SAMPLE)?);
@@ -93,11 +121,15 @@ pub(super) fn describe_pins(view: &StateView, range: Range<LogOffset>) -> Result
             return Ok(describe(view, &topic, need));
         }
     }
-    let topic = topic_of_record(&shared, pin)?
+    describe_pending(&shared, pin)
+}
+
+fn describe_pending(shared: &Shared, pin: &RecordPin) -> Result<String, StoreError> {
+    let topic = topic_of_record(shared, pin)?
         .map_or_else(|| "a deleted topic".to_owned(), |name| format!("topic {name:?}"));
     Ok(format!(
-        "it holds delayed, transactional, retried or dead-lettered messages of {topic} that cannot be copied with a gain; wait \
-         for their delivery, delete the topic or enlarge the disk"
+        "delayed, transactional or retried messages, such as those of {topic}, are pending; wait for their delivery, delete the \
+         topic or enlarge the disk"
     ))
 }
 

@@ -6,8 +6,8 @@ use mq_store::{LogIndex, LogOffset};
 use crate::config::{DiskSection, RetentionSection, WhenFull};
 use crate::state::SealedSegment;
 
-/// Segments purged per pass under disk pressure (RocketMQ's `deleteFileBatchMax`), unless pins require more.
-const DISK_BATCH: usize = 10;
+/// Segments purged per pass under disk pressure (RocketMQ's `deleteFileBatchMax`), unless those free too little.
+pub(super) const DISK_BATCH: usize = 10;
 /// Purged segments are freed without pauses from this many percentage points below a watermark.
 const HURRY_MARGIN_PERCENT: u64 = 5;
 const MS_PER_HOUR: u64 = 3_600_000;
@@ -115,7 +115,7 @@ pub(super) fn replicated(input: &RetentionInput, options: PurgeOptions) -> usize
         .count()
 }
 
-fn expired(
+pub(super) fn expired(
     retention: &RetentionSection,
     disk: &DiskSection,
     input: &RetentionInput,
@@ -133,7 +133,7 @@ fn expired(
     input.segments.iter().take_while(old).count()
 }
 
-fn over_size_limit(retention: &RetentionSection, input: &RetentionInput) -> usize {
+pub(super) fn over_size_limit(retention: &RetentionSection, input: &RetentionInput) -> usize {
     if retention.log_bytes_max == 0 {
         return 0;
     }

@@ -1,15 +1,14 @@
-//! Relocates pinned records so that their segments can be purged: appends a copy, to which the original
+//! Below feature level 13, relocates pinned records so that their segments can be purged: appends a copy, to which the original
 //! physical offset then resolves. This module only chooses the records. The state machine (`state/pins.rs`)
 //! ensures that none is lost, whatever the leader proposes.
 
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mq_protocol::command;
 use mq_protocol::message::Relocation;
-use mq_protocol::message::relocation::HEAD_LEN;
-use mq_store::item::{EncodedItem, ITEM_HEADER_LEN};
+use mq_store::item::EncodedItem;
 use mq_store::{ItemRead, LogOffset, StoreError};
 
 use super::Pass;
@@ -21,29 +20,46 @@ use crate::state::{RecordPin, SealedSegment, StateView};
 /// have room.
 const PINNED_PERCENT: u64 = 20;
 /// Maximum percentage of live bytes. Relocating denser segments frees little and copies records repeatedly.
-pub(super) const LIVE_PERCENT_MAX: u64 = 50;
-/// The most that a relocation item adds to its record: both headers, the message's trailer and padding.
-pub(super) const RECORD_OVERHEAD: u64 = (ITEM_HEADER_LEN + HEAD_LEN + 44 + 7) as u64;
+const LIVE_PERCENT_MAX: u64 = 50;
+/// How long a pass relocates before it plans again.
+const RELOCATION_TIME: Duration = Duration::from_millis(2_500);
 const SCAN_BATCH: usize = 1_024;
 /// Maximum bytes being relocated at once, unless a single record is larger.
 const IN_FLIGHT_BYTES_MAX: usize = 512 << 10;
 /// Below the smallest configurable frame limit. Several proposals can share a frame.
 const PROPOSAL_BYTES_MAX: usize = 8 << 10;
 
-/// Returns the range of the oldest `pinned` segments that is worth relocating. Blocks on disk I/O.
+/// Returns the length of the longest prefix of `segments` that no later holder pins. Blocks on disk I/O.
+pub(super) fn unpinned(view: &StateView, segments: &[SealedSegment]) -> Result<usize, StoreError> {
+    let (mut free, mut last_holder) = (0, LogOffset(0));
+    for (count, segment) in (1..).zip(segments) {
+        for_each_record(view, segment.base..segment.end, |pins| {
+            last_holder = pins.iter().map(RecordPin::holder).fold(last_holder, LogOffset::max);
+            Ok(last_holder < segments[segments.len() - 1].end)
+        })?;
+        if last_holder < segment.end {
+            free = count;
+        }
+    }
+    Ok(free)
+}
+
+/// Returns the range of the oldest `pinned` segments that is worth relocating into `room` bytes. With `log_end`, they must hold
+/// back a large part of the log. Blocks on disk I/O.
 pub(super) fn plan(
     view: &StateView,
     pinned: &[SealedSegment],
-    log_end: LogOffset,
+    log_end: Option<LogOffset>,
+    room: u64,
 ) -> Result<Option<Range<LogOffset>>, StoreError> {
     let Some((first, last)) = pinned.first().zip(pinned.last()) else { return Ok(None) };
     let pinned_bytes = last.end.0 - first.base.0;
-    if pinned_bytes * 100 <= log_end.0.saturating_sub(first.base.0) * PINNED_PERCENT {
+    if log_end.is_some_and(|end| pinned_bytes * 100 <= end.0.saturating_sub(first.base.0) * PINNED_PERCENT) {
         return Ok(None);
     }
     // If the segments together are too dense, the oldest alone may not be.
     for end in [last.end, first.end] {
-        let limit = (end.0 - first.base.0) * LIVE_PERCENT_MAX / 100;
+        let limit = room.min((end.0 - first.base.0) * LIVE_PERCENT_MAX / 100);
         if live_bytes(view, first.base..end, limit)? <= limit {
             return Ok(Some(first.base..end));
         }
@@ -62,7 +78,7 @@ pub(super) fn live_bytes(view: &StateView, range: Range<LogOffset>, limit: u64) 
 }
 
 /// Visits the pins of each record in `range` whose holders are above it, until `visit` returns false.
-pub(super) fn for_each_record(
+fn for_each_record(
     view: &StateView,
     Range { mut start, end }: Range<LogOffset>,
     mut visit: impl FnMut(&[RecordPin]) -> Result<bool, StoreError>,
@@ -83,13 +99,12 @@ fn by_record(pins: &[RecordPin]) -> impl Iterator<Item = &[RecordPin]> {
     pins.chunk_by(|one, other| one.offset == other.offset)
 }
 
-/// Relocates the records in `range` that are pinned from above it. Returns false if it had to stop at `until`; the next pass
+/// Relocates the records in `range` that are pinned from above it. Returns false if its time has run out; the next pass
 /// relocates the rest.
-pub(super) async fn run(
-    pass: Pass<'_>,
-    range: Range<LogOffset>,
-    until: Instant,
-) -> Result<bool, BrokerError> {
+pub(super) async fn run(pass: Pass<'_>, range: Range<LogOffset>) -> Result<bool, BrokerError> {
+    // A request keeps half of its time for the purge.
+    let now = Instant::now();
+    let until = now + RELOCATION_TIME.min(pass.deadline().saturating_duration_since(now) / 2);
     let (mut from, mut records, mut bytes) = (range.start, 0, 0);
     let is_complete = loop {
         let view = pass.group.open()?.view.clone();
@@ -145,7 +160,7 @@ fn relocation_item(pin: &RecordPin, item: &ItemRead) -> Result<EncodedItem, Brok
 }
 
 /// Proposes small, independent items concurrently, even on a full disk. Apply rejects only those that are obsolete.
-pub(super) async fn write(pass: Pass<'_>, items: Vec<EncodedItem>) -> Result<(), BrokerError> {
+async fn write(pass: Pass<'_>, items: Vec<EncodedItem>) -> Result<(), BrokerError> {
     let mut batches: Vec<(usize, Vec<EncodedItem>)> = Vec::new();
     for item in items {
         match batches.last_mut() {

@@ -6,6 +6,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
 
 use super::cluster_wide::survey_timeout;
+use super::copies::whole_hours;
 use super::{AdminService, TopicSettings};
 use crate::model::{BrokerError, Result, resource};
 use crate::service::Leader;
@@ -31,6 +32,12 @@ impl<'a> Leader<'a> {
     pub(super) async fn current(self) -> Result<&'a StateView> {
         self.group.read_barrier(self.deadline).await?;
         Ok(&self.group.open()?.view)
+    }
+
+    /// Returns a topic's own retention in hours, rounded up.
+    pub(crate) fn retention_hours(self, topic: &Topic) -> Option<u64> {
+        let seconds = self.group.open().ok()?.view.topic_retention_s(topic);
+        (seconds > 0).then(|| whole_hours(seconds))
     }
 }
 

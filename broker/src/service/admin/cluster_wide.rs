@@ -8,12 +8,13 @@ use mq_protocol::cluster::{
     AdminResult, ListSubscriptionGroupsRequest, ListTopicsRequest, ListTopicsResponse, PlaceTopicRequest,
     PutSubscriptionGroupRequest, PutTopicRequest,
 };
+use mq_protocol::feature_level::TOPIC_RETENTION;
 use mq_protocol::names;
 use mq_protocol::plan::{
     self, Contents, Inventory, Name, Request, Scope, Step, TopicSpec, plan_consumer_group, plan_topic,
 };
 
-use super::topics::settings_command;
+use super::topics::{check_name, settings_command};
 use super::{AdminService, GroupRequest as _};
 use crate::cluster::forward::Operation;
 use crate::model::{
@@ -133,19 +134,42 @@ impl AdminService {
         cx: &RequestContext,
         topic: &PutTopicRequest,
     ) -> Result<Vec<String>> {
-        validate::writable_topic(&resource(&topic.namespace, &topic.name))?;
+        check_name(topic)?;
         settings_command(topic)?;
         let send = |group: String, request: PlaceTopicRequest| async move {
-            match self.in_broker_group(cx, &group, &request, self.place_topic(cx, &request)).await {
+            let sets_retention = request.topic.as_ref().is_some_and(|sent| sent.retention_s() > 0);
+            let result = match self
+                .in_broker_group(cx, &group, &request, self.place_topic(cx, &request))
+                .await
+            {
                 // The first release has no `PlaceTopic`, and stores no placement.
                 Err(error) if error.code == ErrorCode::NotImplemented && request.write_queues.is_none() => {
                     let topic = request.topic.unwrap_or_default();
                     self.in_broker_group(cx, &group, &topic, self.put_topic(cx, &topic)).await
                 }
                 result => result,
+            };
+            if sets_retention && result.is_ok() {
+                Box::pin(self.confirm_retention(&group, topic, cx.respond_by())).await?;
             }
+            result
         };
         self.apply_topic(&topic.clone().into(), &Scope::Default, send, cx.respond_by()).await
+    }
+
+    /// Fails if a broker group has accepted a retention without storing it, as those of earlier releases do.
+    async fn confirm_retention(&self, group: &str, sent: &PutTopicRequest, deadline: Instant) -> Result<()> {
+        let topic = resource(&sent.namespace, &sent.name);
+        let listed = self.list_topics_in(group, Some(&topic), false, deadline).await?.topics;
+        let copy = listed.iter().find(|copy| copy.namespace == topic.namespace && copy.name == topic.name);
+        if copy.is_some_and(|copy| copy.retention_s == 0) {
+            let detail = format!(
+                "broker group {group:?} has applied the other settings, but retention per topic needs feature level \
+                 {TOPIC_RETENTION}; upgrade all nodes and run `mqadmin feature-level raise`"
+            );
+            return Err(BrokerError::Unsupported { detail }.into());
+        }
+        Ok(())
     }
 
     /// Like [`Self::change_topic`], for a consumer group.
@@ -293,7 +317,8 @@ impl AdminService {
     ) -> Result<ListTopicsResponse> {
         let (cx, Resource { namespace, name }) =
             (survey_context(deadline), only.cloned().unwrap_or_default());
-        let list = ListTopicsRequest { group: group.to_owned(), with_queues, namespace, name };
+        let list =
+            ListTopicsRequest { group: group.to_owned(), with_queues, namespace, name, with_usage: false };
         self.in_broker_group(&cx, group, &list, self.list_topics(&cx, &list)).await
     }
 }

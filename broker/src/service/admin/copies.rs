@@ -15,12 +15,18 @@ use mq_protocol::topic_type::{self, takes_fifo};
 use mq_store::Term;
 
 use super::AdminService;
-use super::topics::settings_command;
-use crate::cluster::registration::topic_info;
+use super::topics::{listed_topic, settings_command, storable_retention};
 use crate::group::BrokerGroup;
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{ClientInfo, RequestContext, Result, resource};
 use crate::service::validate;
+
+const HOUR_S: u64 = 3_600;
+
+/// Converts a retention to RocketMQ's unit, rounding up.
+pub(super) fn whole_hours(seconds: u64) -> u64 {
+    seconds.div_ceil(HOUR_S)
+}
 
 /// All settings of one copy of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +37,8 @@ pub(crate) struct TopicSettings {
     pub permission: u32,
     /// `None` keeps the topic's type. A new topic is then NORMAL.
     pub message_type: Option<u32>,
+    /// `None` keeps the topic's retention, and 0 selects the broker's.
+    pub retention_hours: Option<u64>,
 }
 
 impl AdminService {
@@ -71,9 +79,15 @@ impl TopicSettings {
 
     /// Validates the settings, and returns the request that applies them if other copies do not matter.
     fn plan_alone(&self, group: &BrokerGroup) -> Result<(TopicSpec, PlaceTopicRequest)> {
-        let Self { ref name, read_queues, write_queues, permission, message_type } = *self;
+        let Self { ref name, read_queues, write_queues, permission, message_type, retention_hours } = *self;
         validate::topic(&resource("", name))?;
-        let known = group.topic("", name).map(|known| topic_info(&known));
+        let view = &group.open()?.view;
+        let known = group.topic("", name).map(|known| listed_topic(view, &known));
+        // A tool that writes back what it has read must not change a retention that was rounded for it.
+        let reported = known.as_ref().map(|known| whole_hours(known.retention_s));
+        let retention_hours = retention_hours.filter(|hours| Some(*hours) != reported);
+        let retention_s =
+            storable_retention(group, retention_hours.map(|hours| hours.saturating_mul(HOUR_S)))?;
         // In RocketMQ, no queues is another way to deny reads or writes.
         let denied = if read_queues == 0 { READ } else { 0 } | if write_queues == 0 { WRITE } else { 0 };
         let write_queues = match (write_queues, &known) {
@@ -87,6 +101,7 @@ impl TopicSettings {
             queues,
             permission: Some(permission),
             message_type,
+            retention_s,
             ..Default::default()
         };
         topic.permission = settings_command(&topic)?.permission.map(|permission| permission & !denied);

@@ -199,7 +199,7 @@ impl Query {
             (By::LogOffset(offset), _) => {
                 if let Some(offset) = shared.records.epochs.offset(*offset)
                     && offset < shared.index.applied()
-                    && let Some(item) = shared.log.item_at(offset)?
+                    && let Some(item) = shared.records.probe(offset)?
                 {
                     self.collect_match(shared, offset, &item, &mut found)?;
                 }
@@ -212,11 +212,8 @@ impl Query {
                 let seconds = (second(self.begin_ms), second(end_ms));
                 let mut failure = None;
                 let mut visit = |offset| {
-                    let item = match shared.log.read_item(offset) {
-                        // The segment was purged after the index lookup.
-                        Err(_) if offset < shared.log.physical_start() => return Ok(true),
-                        item => item?,
-                    };
+                    // It may have been purged after the index lookup.
+                    let Some(item) = shared.records.read(offset)? else { return Ok(true) };
                     let more = self.collect_match(shared, offset, &item, &mut found);
                     let timed_out = Instant::now() > deadline;
                     if timed_out {
@@ -228,7 +225,7 @@ impl Query {
                             false
                         }))
                 };
-                shared.index.find(key_hash(topic.id, key), seconds, deadline, &mut visit)?;
+                shared.find_key(key_hash(topic.id, key), seconds, deadline, &mut visit)?;
                 if let Some(error) = failure {
                     return Err(error);
                 }

@@ -66,6 +66,7 @@ impl AdminService {
             uses_name_servers: routes.has_name_servers(),
             name_server_error: routes.name_server_error().unwrap_or_default(),
             registration_error: group.registration.reason().unwrap_or_default(),
+            kept_bytes: group.open().map_or(0, |open| open.view.kept_bytes()),
             ..group.raft.status().into_wire()
         }
     }

@@ -13,8 +13,8 @@ use mq_protocol::message::{Record, fill_positions};
 use mq_remoting::compression::Reader;
 use mq_store::{QueueId, QueueOffset, QueueTable, StoreError, Unit};
 
+use super::topics::listed_topic;
 use super::{AdminService, ok};
-use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
 use crate::group::consume::read::{self, StoredMessage};
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
@@ -90,7 +90,7 @@ pub(super) async fn queue_offsets(
     let view = &group.open()?.view;
     let topic = find_topic(view, &request.namespace, &request.topic)?;
     let applied_index = view.applied().index.0;
-    let mut info = topic_info(&topic);
+    let mut info = listed_topic(view, &topic);
     let mut last_store_times = Vec::with_capacity(topic.queues as usize);
     for queue in 0..topic.queues {
         let id = QueueId::new(topic.id, topic.incarnation, queue);

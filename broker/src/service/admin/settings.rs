@@ -123,6 +123,10 @@ impl AdminService {
             self.group(name)?
                 .require_level(feature_level::RUNTIME_LIMITS, "changing this setting at run time")?;
         }
+        if settings.iter().any(|setting| setting.key == "dead_letter_reserved_s") {
+            self.group(name)?
+                .require_level(feature_level::TOPIC_RETENTION, "a retention for dead letters")?;
+        }
         let response = self.on_leader(cx, name, &request, |group, term, deadline| async move {
             let checked = self.broker.config.check_change(group.stored_settings(), settings);
             checked.map_err(|problem| Error::new(ErrorCode::BadRequest, problem))?;

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use mq_protocol::MessageType;
 use mq_protocol::cluster::{
     AdminResult, DeleteTopicRequest, ListTopicsRequest, ListTopicsResponse, PlaceTopicRequest,
-    PutTopicRequest, QueueInfo, TopicCommand, topic_command,
+    PutTopicRequest, QueueInfo, TopicCommand, TopicInfo, TopicUsage, topic_command,
 };
-use mq_protocol::feature_level::TOPIC_PLACEMENT;
-use mq_protocol::plan::{READ, WRITE, stored_permission};
+use mq_protocol::feature_level::{TOPIC_PLACEMENT, TOPIC_RETENTION};
+use mq_protocol::internal::RETENTION_S_MAX;
+use mq_protocol::plan::{READ, WRITE, is_derived, stored_permission};
 use mq_protocol::topic_type::{self, MIXED, takes_fifo};
 use mq_store::{QueueId, Term};
 
@@ -21,7 +23,7 @@ use crate::group::BrokerGroup;
 use crate::model::InvalidRequest::{self, BadRequest};
 use crate::model::{BrokerError, RequestContext, Result, resource};
 use crate::service::{lookup_time, validate};
-use crate::state::{DEFAULT_QUEUES, MAX_QUEUES};
+use crate::state::{DEFAULT_QUEUES, MAX_QUEUES, StateView, Topic};
 
 /// Maximum total length of the names in a placement, which travels in reports and in a response header.
 const PLACEMENT_BYTES_MAX: usize = 2_048;
@@ -30,7 +32,7 @@ impl AdminService {
     /// Creates or updates a topic.
     pub async fn put_topic(&self, cx: &RequestContext, request: &PutTopicRequest) -> Result<AdminResult> {
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
-            validate::writable_topic(&resource(&request.namespace, &request.name))?;
+            check_name(request)?;
             let request = PlaceTopicRequest { topic: Some(request.clone()), ..PlaceTopicRequest::default() };
             self.upsert_topic(group, request, term, deadline).await
         });
@@ -41,7 +43,7 @@ impl AdminService {
     pub async fn place_topic(&self, cx: &RequestContext, request: &PlaceTopicRequest) -> Result<AdminResult> {
         let topic = request.topic.as_ref().ok_or_else(|| BadRequest("the request has no topic".into()))?;
         let result = self.on_leader(cx, &topic.group, request, |group, term, deadline| async move {
-            validate::writable_topic(&resource(&topic.namespace, &topic.name))?;
+            check_name(topic)?;
             self.upsert_topic(group, request.clone(), term, deadline).await
         });
         result.await
@@ -93,8 +95,12 @@ impl AdminService {
                 true => view.topics(),
                 false => Vec::from_iter(view.topic(&request.namespace, &request.name)),
             };
+            let mut usage = match request.with_usage {
+                true => read_usage(&group.name, view.clone(), topics.clone()).await.into_iter(),
+                false => Vec::new().into_iter(),
+            };
             let topics = topics.into_iter().filter_map(|topic| {
-                let mut info = topic_info(&topic);
+                let mut info = TopicInfo { usage: usage.next(), ..listed_topic(view, &topic) };
                 for queue in (0..topic.queues).filter(|_| request.with_queues) {
                     let (min_offset, max_offset) =
                         view.queue_range(QueueId::new(topic.id, topic.incarnation, queue));
@@ -126,6 +132,11 @@ impl AdminService {
         let topic = request.topic.get_or_insert_default();
         let mut command = TopicCommand { write_queues: request.write_queues, ..settings_command(topic)? };
         self.inherit(&group, &mut command, deadline).await;
+        if command.retention_s.is_none() && group.topic(&command.namespace, &command.name).is_none() {
+            let (cluster, name) = (&self.broker.cluster, resource(&command.namespace, &command.name));
+            command.retention_s = Box::pin(cluster.retention_elsewhere(&group.name, &name, deadline)).await;
+        }
+        command.retention_s = storable_retention(&group, command.retention_s)?;
         (topic.group, topic.message_type) = (group.name.clone(), command.message_type);
         let (lock, placement) = self.lock_for_placement(&group, &request, deadline).await?;
         let (keep_order, request) = (request.keep_order, request.topic.unwrap_or_default());
@@ -157,6 +168,9 @@ impl AdminService {
         if complete || group.topic(&topic.namespace, &topic.name).is_some() {
             return;
         }
+        if is_derived(&topic.name) {
+            command.queues.get_or_insert(1);
+        }
         self.broker.cluster.sync_copies(&topic, Instant::now() + lookup_time(deadline)).await;
         let copies = self.broker.cluster.copies(&topic).into_iter();
         let others = copies.filter(|copy| copy.broker_group != group.name);
@@ -166,6 +180,50 @@ impl AdminService {
             command.queues = Some(model.queues);
             command.write_queues = Some(model.write_queues).filter(|count| *count != 0);
         }
+    }
+}
+
+/// Converts a topic for administrators, without its usage and the offset ranges of its queues.
+pub(super) fn listed_topic(view: &StateView, topic: &Topic) -> TopicInfo {
+    TopicInfo { retention_s: view.topic_retention_s(topic), ..topic_info(topic) }
+}
+
+/// Returns the usage of each topic, or nothing if it cannot be read. The rest of a listing does not need the disk.
+async fn read_usage(group: &str, view: StateView, topics: Vec<Arc<Topic>>) -> Vec<TopicUsage> {
+    let error = match tokio::task::spawn_blocking(move || view.usage(&topics)).await {
+        Ok(Ok(usage)) => return usage,
+        Ok(Err(error)) => BrokerError::from(error),
+        Err(error) => BrokerError::from(error),
+    };
+    tracing::warn!(group, %error, "failed to measure the usage of topics");
+    Vec::new()
+}
+
+/// Returns the retention for a command of `group`. Below the feature level, every topic has the broker's.
+pub(super) fn storable_retention(
+    group: &BrokerGroup,
+    seconds: Option<u64>,
+) -> Result<Option<u64>, BrokerError> {
+    match (seconds, group.require_level(TOPIC_RETENTION, "retention per topic")) {
+        (Some(1..), Err(error)) => Err(error),
+        (_, Err(_)) => Ok(None),
+        (_, Ok(())) => Ok(seconds),
+    }
+}
+
+/// Validates the name in a request. That of a retry or dead-letter topic is accepted only along with a retention.
+pub(super) fn check_name(request: &PutTopicRequest) -> Result<(), InvalidRequest> {
+    let topic = resource(&request.namespace, &request.name);
+    if !is_derived(&topic.name) || request.retention_s.is_none() {
+        return validate::writable_topic(&topic);
+    }
+    validate::topic(&topic)?;
+    match request.message_type.filter(|kind| *kind != MessageType::Normal as u32) {
+        Some(kind) => Err(BadRequest(format!(
+            "retry and dead-letter topics are NORMAL, got {}",
+            topic_type::name(kind)
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -197,6 +255,9 @@ pub(super) fn settings_command(request: &PutTopicRequest) -> Result<TopicCommand
         let allowed = format!("1 (NORMAL) to 6 (PRIORITY) or {MIXED} (MIXED)");
         return Err(BadRequest(format!("message type must be {allowed}, got {kind}")));
     }
+    if let Some(seconds) = request.retention_s.filter(|seconds| *seconds > RETENTION_S_MAX) {
+        return Err(BadRequest(format!("retention_s must be 0 to {RETENTION_S_MAX}, got {seconds}")));
+    }
     let action =
         if request.create_only { topic_command::Action::Create } else { topic_command::Action::Upsert };
     Ok(TopicCommand {
@@ -206,6 +267,7 @@ pub(super) fn settings_command(request: &PutTopicRequest) -> Result<TopicCommand
         queues: request.queues,
         permission,
         message_type: request.message_type,
+        retention_s: request.retention_s,
         allow_reorder: request.allow_reorder,
         ..TopicCommand::default()
     })

@@ -14,6 +14,7 @@ pub(crate) mod sampler;
 mod series;
 mod storage;
 mod traffic;
+mod usage;
 
 use std::time::Duration;
 
@@ -205,6 +206,7 @@ define_metrics! {
         pending: pending::PendingMetrics,
         quotas: quotas::QuotaMetrics,
         storage: storage::StorageMetrics,
+        usage: usage::UsageMetrics,
         own_topics: OwnNames,
         own_groups: OwnNames,
         last_terms: Mutex<Vec<(String, u64)>>,
@@ -350,6 +352,7 @@ impl Metrics {
         self.events.register_raftmq(registry);
         self.quotas.register(registry);
         self.storage.register_raftmq(registry);
+        self.usage.register(registry);
         self.health.register(registry);
     }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::pace::Pace;
 use super::pending::PendingScans;
 use super::storage::Measurements;
-use super::{is_serving_leader, lag};
+use super::{is_serving_leader, lag, usage};
 use crate::service::BrokerService;
 use crate::service::admin::AdminService;
 use crate::service::members::Diagnosis;
@@ -52,6 +52,7 @@ fn sample_leaders(
     stop: &CancellationToken,
 ) -> FxHashMap<String, PendingScans> {
     let (mut scans, mut backlogs, mut pending) = (FxHashMap::default(), Vec::new(), Vec::new());
+    let mut topics = Vec::new();
     let subscriptions = LazyCell::new(|| lag::subscriptions(admin, pace));
     let diagnosis = Diagnosis::new(&admin.broker);
     for group in admin.broker.cluster.groups.iter().filter(|group| is_serving_leader(group)) {
@@ -67,6 +68,10 @@ fn sample_leaders(
         group.raft.record_task(Task::auxiliary("count pending messages"), Some(term), sample.as_ref().err());
         pending.extend(sample.ok());
         scans.insert(group.name.clone(), scan);
+        let measured = usage::sample(group);
+        group.raft.record_task(Task::auxiliary("measure its topics"), Some(term), measured.as_ref().err());
+        topics.extend(measured.unwrap_or_default());
+        pace.step();
     }
     let metrics = &admin.broker.metrics;
     // PromQL's `increase` misses the first increment of a counter that was not exported as 0.
@@ -77,6 +82,7 @@ fn sample_leaders(
     if !stop.is_cancelled() {
         metrics.lag.publish(backlogs, metrics.own_groups.max);
         metrics.pending.publish(&pending, |labels| metrics.own_topic(labels));
+        metrics.publish_usage(topics);
     }
     scans
 }

@@ -36,6 +36,8 @@ define_metrics! {
     fn register_raftmq {
         sync_times: Series<BrokerGroupLabel, SyncHistogram> = "raftmq_log_sync_duration_seconds",
             "Time to write and sync one batch of the CommitLog",
+        kept: Series<BrokerGroupLabel> = "raftmq_kept_bytes",
+            "Size of the kept files, which hold the needed messages of deleted segments",
         refuse_percent: Gauge = "raftmq_disk_refuse_percent", "Disk usage in percent from which sends are rejected",
     }
 }
@@ -47,15 +49,18 @@ impl StorageMetrics {
     /// Samples the gauges that need no I/O.
     pub(super) fn refresh(&self, groups: &Groups) {
         let (mut unflushed, mut undispatched, mut sync_times) = (Vec::new(), Vec::new(), Vec::new());
+        let mut kept = Vec::new();
         for group in groups.iter() {
             self.refuse_percent.set(signed(group.disk.refuse_percent()));
             let Ok(open) = group.open() else { continue };
             let (log, node) = (&open.view.shared().log, NodeLabel { node_id: group.name.clone() });
             unflushed.push((node.clone(), log.unflushed_bytes()));
             undispatched.push((node, bytes_after(log, open.view.applied().index)));
+            kept.push((BrokerGroupLabel { group: group.name.clone() }, open.view.kept_bytes()));
             sync_times
                 .push((BrokerGroupLabel { group: group.name.clone() }, SyncHistogram(log.sync_times())));
         }
+        self.kept.set_all(kept);
         self.flush_behind.set_all(unflushed);
         self.dispatch_behind.set_all(undispatched);
         self.sync_times.replace(sync_times);

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashSet;
 
 pub(crate) use arrival::Arrivals;
-pub(crate) use index::index;
+pub(crate) use index::{MessageKeys, index};
 pub(crate) use rebuild::Rebuild;
 pub(crate) use wait_table::WaitTable;
 

@@ -19,6 +19,7 @@ use crate::state::pointers::{OUTCOME_AGE_MS, Outcome, PointerTarget, item_at, un
 use crate::state::queue_ranges;
 use crate::state::schedule::{Entry, decode_time_key};
 use crate::state::send_back::MARK;
+use crate::state::size::Size;
 use crate::state::transactions::HalfMessage;
 use crate::state::types::{FrameHead, ItemId, LogTime, MachineError, StoredLocation};
 
@@ -66,7 +67,11 @@ impl Machine {
         };
         effects.units.push((queue, offset, unit));
         let holder = ((head.feature_level >= feature_level::TRIM).then_some(queue), unit.offset);
-        self.pins.pin_pointer(original, record, holder, unit.size, batch);
+        let mut size = Size::of(unit.size, item.body.len());
+        if !self.pins.pin_pointer(original, record, holder, unit.size, batch) {
+            size.kept += Size::kept_record(unit.size);
+        }
+        self.count(queue, size);
         self.retained.write().stored(head.store_time);
         effects.wake.insert(queue.topic_id);
         let location = StoredLocation {
@@ -322,7 +327,7 @@ impl Machine {
         let is_single = head.feature_level >= feature_level::SINGLE_DEAD_LETTER;
         let (min, _) = self.topics.range(queue).unwrap_or_default();
         // The minimum follows a floor that this frame has raised only after the frame, which counts the delivery as skipped.
-        if is_single && (letter.queue_offset < min || record < self.retained.read().floor().offset) {
+        if is_single && (letter.queue_offset < min || self.is_purged(record)) {
             return Err(Code::SourceGone);
         }
         let mut deliveries = self.deliveries.lock();

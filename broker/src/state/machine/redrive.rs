@@ -32,7 +32,7 @@ impl Machine {
         }
         let (min, end) = self.topics.range(key.queue).unwrap_or_default();
         // The minimum offset follows a floor that this frame has raised only after the frame.
-        if !(min..end).contains(&queue_offset) || record < self.retained.read().floor().offset {
+        if !(min..end).contains(&queue_offset) || self.is_purged(record) {
             return Err(Code::SourceGone);
         }
         let mut redriven = self.redriven.write();

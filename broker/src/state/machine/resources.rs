@@ -1,15 +1,17 @@
 //! Applies topic, subscription group, retention, relocation and producer commands.
 
+use std::ops::Range;
+
 use mq_protocol::cluster::{
     ItemResult, ProducerCommand, RetentionCommand, RetentionResult, SubscriptionGroupCommand, TopicCommand,
     TopicResult, item_result::Code, subscription_group_command::Action,
 };
-use mq_protocol::feature_level::{KEPT_OFFSETS, TRIM};
+use mq_protocol::feature_level::{KEPT_OFFSETS, TOPIC_RETENTION, TRIM};
 use mq_protocol::internal::owner_of;
 use mq_protocol::message::Relocation;
 use mq_protocol::names::resource_key;
 use mq_store::item::{ITEM_HEADER_LEN, ItemView};
-use mq_store::seeded::{self, Bug};
+use mq_store::seeded::{self, Bug, ThinBug};
 use mq_store::{LogOffset, QueueId, WriteBatch};
 
 use super::results::{code_only, rejected, undecodable};
@@ -17,7 +19,7 @@ use super::{Effects, Machine};
 use crate::state::keys::GroupRef;
 use crate::state::retention::LogFloor;
 use crate::state::topics;
-use crate::state::types::{FrameHead, MachineError};
+use crate::state::types::{FrameHead, ItemId, MachineError};
 use crate::state::{epochs, groups, needs};
 
 impl Machine {
@@ -28,10 +30,16 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> ItemResult {
-        let (result, changed) = match self.topics.command(command, head.feature_level, batch) {
+        let (mut result, changed) = match self.topics.command(command, head.feature_level, batch) {
             Ok(done) => done,
             Err((code, detail)) => return rejected(code, detail),
         };
+        let is_deleted = matches!(changed, topics::Changed::Deleted(_));
+        if let Some(seconds) = if is_deleted { Some(0) } else { command.retention_s }
+            && head.feature_level >= TOPIC_RETENTION
+        {
+            result.changed |= self.retained.write().set_topic_retention(result.id, seconds, batch);
+        }
         if let topics::Changed::Put(topic) | topics::Changed::Deleted(topic) = &changed {
             effects.topics_changed = true;
             effects.wake.insert(topic.id);
@@ -132,34 +140,45 @@ impl Machine {
         batch: &mut WriteBatch,
         effects: &mut Effects,
     ) -> Result<ItemResult, MachineError> {
+        if self.retained.read().is_thinned() {
+            return Ok(rejected(
+                Code::Rejected,
+                "only `thin` raises the floor of a log that has been thinned".to_owned(),
+            ));
+        }
         let before = self.retained.read().floor().offset.0;
         if command.offset > before && self.is_pinned_below(LogOffset(command.offset))? {
             return Ok(code_only(Code::StillNeeded));
         }
         let mut retained = self.retained.write();
-        let raised = match retained.command(command, batch) {
-            Ok(raised) => raised,
-            Err(code) => {
-                let detail = format!(
-                    "offset {} with log index {} is not a segment boundary",
-                    command.offset, command.index
-                );
-                return Ok(rejected(code, detail));
-            }
-        };
+        let Ok(raised) = retained.command(command, batch) else { return Ok(not_a_boundary(command)) };
         effects.floor = raised.or(effects.floor);
         let LogFloor { offset, index } = retained.floor();
         drop(retained);
-        if self
-            .groups
-            .epochs
-            .last_recovery()
-            .is_some_and(|epoch| (before..offset.0).contains(&epoch.first_offset))
-        {
+        if self.passes_recovery(LogOffset(before)..offset) {
             self.deliveries.lock().record_recovery_purge(head.store_time, batch);
         }
         let result = RetentionResult { changed: raised.is_some(), offset: offset.0, index: index.0 };
         Ok(ItemResult { retention: Some(result), ..ItemResult::default() })
+    }
+
+    /// Returns whether the last recovery epoch begins in a range whose last queue entries have just been dropped.
+    pub(super) fn passes_recovery(&self, purged: Range<LogOffset>) -> bool {
+        self.groups
+            .epochs
+            .last_recovery()
+            .is_some_and(|epoch| purged.contains(&LogOffset(epoch.first_offset)))
+    }
+
+    /// Returns whether a record is gone even if a queue entry refers to it.
+    pub(super) fn is_purged(&self, record: LogOffset) -> bool {
+        let retained = self.retained.read();
+        record
+            < if ThinBug::FloorHidesRecords.is_enabled() {
+                retained.floor().offset
+            } else {
+                retained.purged()
+            }
     }
 
     pub(super) fn producer(&mut self, command: ProducerCommand, batch: &mut WriteBatch) -> ItemResult {
@@ -202,7 +221,17 @@ impl Machine {
         floor: LogOffset,
         batch: &mut WriteBatch,
     ) -> Result<(), MachineError> {
-        for at in self.pins.drop_below(floor, batch)? {
+        let expired = self.pins.drop_below(floor, batch)?;
+        self.forget_expired(expired, batch)
+    }
+
+    /// Drops the expired transactions whose records are purged.
+    pub(super) fn forget_expired(
+        &mut self,
+        expired: Vec<ItemId>,
+        batch: &mut WriteBatch,
+    ) -> Result<(), MachineError> {
+        for at in expired {
             if let Some(entry) = self.expired.get(at)? {
                 self.expired.remove(&entry, batch);
             }
@@ -210,4 +239,8 @@ impl Machine {
         self.expired.flush(batch);
         Ok(())
     }
+}
+
+pub(super) fn not_a_boundary(RetentionCommand { offset, index }: &RetentionCommand) -> ItemResult {
+    rejected(Code::Invalid, format!("offset {offset} with log index {index} is not a segment boundary"))
 }

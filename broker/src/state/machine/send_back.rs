@@ -89,8 +89,12 @@ impl Machine {
             tag_hash: command.tag_hash,
         };
         let record = self.pins.resolve(unit.offset)?;
-        // The record may have been purged since the leader read it.
-        if record < self.retained.read().floor().offset {
+        // The record may have been purged since the leader read it. Below the floor, only its queue entry shows that it is kept.
+        let source =
+            command.source_queue.map(|queue| QueueId::new(queue.topic_id, queue.incarnation, queue.queue));
+        let range = source.and_then(|queue| self.topics.range(queue));
+        let is_queued = range.is_some_and(|(min, next)| (min..next).contains(&command.source_position));
+        if self.is_purged(record) || !is_queued && record < self.retained.read().floor().offset {
             return Ok(false);
         }
         let holder = MARK | (head.offset.0 + u64::from(item.position));

@@ -49,7 +49,8 @@ fn a_lower_store_time_is_a_correction_from_its_level_on() {
         fixture.apply_one(time());
         fixture.restart();
         let (retained, now) = (fixture.machine.retained.read(), fixture.origin + fixture.lease);
-        let times = [retained.due_time(), retained.store_time(), retained.segments()[0].store_time];
+        let times =
+            [retained.due_time(), retained.open_segment().store_time, retained.segments()[0].store_time];
         assert_eq!(times.map(|time| time == now), [expected; 3]);
         assert_eq!(fixture.machine.corrections.reach(now), expected);
     }

@@ -17,6 +17,7 @@ mod replay;
 mod request_modes;
 mod retention;
 mod schedule;
+mod thinning;
 mod topics;
 mod transactions;
 mod trim;

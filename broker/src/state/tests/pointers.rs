@@ -33,7 +33,7 @@ fn recall_item((index, number): (u64, u32), abandoned: bool) -> EncodedItem {
     item(command::RECALL, &RecallCommand { message, topic_id: 1, incarnation: 1, abandoned })
 }
 
-fn pointer(target: PointerTarget, due: u64, at: ItemId) -> EncodedItem {
+pub(super) fn pointer(target: PointerTarget, due: u64, at: ItemId) -> EncodedItem {
     let key = time_key(due, at);
     let body = target.pointer(Source::Delay, &key).encode().expect("a short key");
     EncodedItem::new(command::POINTER, 0, command::VERSION, &[&body])

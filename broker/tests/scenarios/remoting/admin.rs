@@ -2,7 +2,7 @@
 
 use mq_broker::Config;
 use mq_broker::config::{GroupSection, PortSection};
-use mq_protocol::cluster::{ListTopicsRequest, PutSubscriptionGroupRequest};
+use mq_protocol::cluster::{ListTopicsRequest, PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::message::MessagePointer;
 use mq_protocol::message::id::offset_of_message_id;
 use mq_protocol::message::pointer::Source;
@@ -140,7 +140,8 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
         (put_topic("TBW102", 1, 1, ""), "reserved"),
         (put_topic("new", 1, 1, "").with("perm", 8), "0 to 7, got 8"),
         (put_topic("new", 1, 1, "+message.type=LITE"), "got \"LITE\""),
-        (put_topic("new", 1, 1, "+reserve.time=5"), "reserve.time=5"),
+        (put_topic("new", 1, 1, "+reserve.time=87601"), "-1 to 87600 hours, got \"87601\""),
+        (put_topic("new", 1, 1, "+reserve.time=-2"), "got \"-2\""),
         (put_topic("new", 1, 1, "+colour=red"), "\"colour\""),
         (put_topic("%DLQ%g", 1, 1, "+message.type=FIFO"), "are NORMAL"),
         (list(json!([{ "topicName": "new" }, { "topicName": "a b" }])), "not allowed"),
@@ -179,6 +180,71 @@ async fn settings_that_cannot_be_honoured_are_rejected_and_change_nothing() {
     for (code, remark) in [(request::QUERY_CONSUME_QUEUE, "queryMsgByOffset"), (-7, "code -7")] {
         let response = client.call(Frame::request(code)).await.expect("a response");
         assert!(response.code == response::REQUEST_CODE_NOT_SUPPORTED && response.remark.contains(remark));
+    }
+    stop(brokers).await;
+}
+
+/// Returns the retention of a topic in a broker group.
+async fn retention_s(config: &Config, group: &str, name: &str) -> u64 {
+    let request = ListTopicsRequest { group: group.into(), name: name.into(), ..Default::default() };
+    admin(config).list_topics(request).await.expect("a response").into_inner().topics[0].retention_s
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reserve_time_sets_the_retention_and_survives_being_written_back() {
+    let (_env, configs, brokers) = started(1).await;
+    let (config, client) = (&configs[0], &mut connect(&configs[0]).await);
+    for name in ["t", "%DLQ%g"] {
+        for (attributes, seconds) in [
+            ("+reserve.time=5", 18_000),
+            ("", 18_000),
+            ("-reserve.time", 0),
+            ("+reserve.time=1", 3_600),
+            ("+reserve.time=-1", 0),
+            ("+reserve.time=1", 3_600),
+            ("+reserve.time=0", 0),
+        ] {
+            ok(client, put_topic(name, 1, 1, attributes)).await;
+            assert_eq!(retention_s(config, "", name).await, seconds, "{name} after {attributes:?}");
+        }
+        assert_eq!(topic(client, name).await["attributes"], json!({ "message.type": "NORMAL" }));
+        let exact = PutTopicRequest { name: name.into(), retention_s: Some(5_400), ..Default::default() };
+        assert_eq!(admin(config).put_topic(exact).await.expect("a response").into_inner().code, OK);
+        let read = topic(client, name).await;
+        assert_eq!(read["attributes"]["reserve.time"], "2");
+        let list = Frame::request(request::UPDATE_AND_CREATE_TOPIC_LIST);
+        ok(client, list.with_json(&json!({ "topicConfigList": [read] }))).await;
+        assert_eq!(retention_s(config, "", name).await, 5_400);
+    }
+    let too_long = PutTopicRequest { name: "t".into(), retention_s: Some(315_360_001), ..Default::default() };
+    let result = admin(config).put_topic(too_long).await.expect("a response").into_inner();
+    assert!(result.message.contains("0 to 315360000, got 315360001"), "{}", result.message);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_copy_takes_the_retention_of_an_existing_one() {
+    let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
+    let mut config = cluster(dir.path(), 1).remove(0);
+    let (names, members) = (["a", "b", "c"], config.broker.group[0].members.clone());
+    config.broker.group =
+        names.map(|name| GroupSection { name: name.into(), members: members.clone() }).into();
+    for (group, port) in names.into_iter().zip(free_ports::<3>()) {
+        let listen = format!("127.0.0.1:{port}");
+        config.remoting.port.push(PortSection { group: group.into(), listen, advertise: None });
+    }
+    let brokers = join(std::slice::from_ref(&config)).await;
+    for (port, attributes) in config.remoting.port.iter().zip(["+reserve.time=3", "+message.type=NORMAL"]) {
+        let mut client = Client::connect(&port.listen).await.expect("connects");
+        ok(&mut client, put_topic("t", 2, 2, attributes)).await;
+    }
+    let raw = PutTopicRequest { group: "c".into(), name: "t".into(), ..Default::default() };
+    wait_until("the third copy is created", async || {
+        admin(&config).put_topic(raw.clone()).await.is_ok_and(|result| result.into_inner().code == OK)
+    })
+    .await;
+    for group in names {
+        assert_eq!(retention_s(&config, group, "t").await, 10_800, "{group}");
     }
     stop(brokers).await;
 }

@@ -206,8 +206,16 @@ async fn a_member_that_is_behind_does_not_revive_the_subscriptions_of_a_deleted_
     configs.iter_mut().for_each(use_small_segments);
     let (config, mut brokers) = (&configs[0], support::join(&configs).await);
     let client = &support::Client::for_node(config);
-    // These segments make a purge fetch the subscriptions.
+    // Trimming a trace from these segments makes a purge fetch the subscriptions.
     create_copy(config, "broker-b").await;
+    let trace = mq_protocol::names::TRACE_TOPIC;
+    let put = mq_protocol::cluster::PutTopicRequest {
+        group: "broker-b".into(),
+        name: trace.into(),
+        ..Default::default()
+    };
+    support::admin(config).put_topic(support::admin_request(put)).await.expect("a response");
+    client.store(message(trace, "trace")).await;
     for _ in 0..20 {
         client.store(message("t", vec![0; 8 << 10])).await;
     }

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt as _;
+use mq_protocol::cluster::{PlaceTopicRequest, PutTopicRequest};
+use mq_protocol::feature_level::TOPIC_RETENTION;
 use mq_protocol::plan::{ATTEMPTS, Inventory, Name, Plan, PlanError, Request, Step};
 
 use super::{Cluster, Gaps, OperationError, Result};
@@ -41,12 +43,35 @@ pub struct Report {
 }
 
 impl Admin {
-    /// Sends one request. Uses `PutTopic` where it is sufficient, because the first release has no `PlaceTopic`.
+    /// Sends one request.
     pub(super) async fn send_step(&self, step: &Step) -> Result<bool, AdminError> {
         let request = match &step.request {
             Request::ConsumerGroup(request) => return self.put_subscription_group(request.clone()).await,
             Request::Topic(request) => request,
         };
+        let changed = self.send_topic(request).await?;
+        if let Some(topic) = request.topic.as_ref().filter(|topic| topic.retention_s() > 0) {
+            self.confirm_retention(topic).await?;
+        }
+        Ok(changed)
+    }
+
+    /// Fails if a broker group has accepted a retention without storing it, as those of earlier releases do.
+    async fn confirm_retention(&self, sent: &PutTopicRequest) -> Result<(), AdminError> {
+        let name = (sent.namespace.clone(), sent.name.clone());
+        let listed = self.list_topics(&sent.group, false, name).await?.topics;
+        let copy = listed.iter().find(|copy| copy.namespace == sent.namespace && copy.name == sent.name);
+        if copy.is_some_and(|copy| copy.retention_s == 0) {
+            return Err(AdminError::Invalid(format!(
+                "the other settings were applied, but retention per topic needs feature level {TOPIC_RETENTION}; \
+                 upgrade all nodes and run `mqadmin feature-level raise`"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Uses `PutTopic` where it is sufficient, because the first release has no `PlaceTopic`.
+    async fn send_topic(&self, request: &PlaceTopicRequest) -> Result<bool, AdminError> {
         if request.write_queues.is_some() || !request.placement.is_empty() {
             match self.place_topic(request.clone()).await {
                 // The method is not implemented. Such a broker group would not store a placement anyway.

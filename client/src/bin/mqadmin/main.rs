@@ -42,6 +42,7 @@ mod stable_addresses;
 mod status;
 mod tail;
 mod time;
+mod topic_retention;
 mod topics;
 mod transactions;
 mod transfer;

@@ -28,6 +28,7 @@ use crate::query::{self, QueryById, QueryByKey, QueryByUniqueKey};
 use crate::queues::{self, QueryByOffset, TopicStatus};
 use crate::reset::{self, ResetOffset, SkipBacklog};
 use crate::retention::{self, DeleteExpired};
+use crate::topic_retention;
 use crate::topics::{self, CreateTopic, NamedTopic};
 use crate::transactions::{self, ListGivenUp};
 
@@ -215,7 +216,7 @@ pub(crate) struct UpdateTopic {
     /// Permission: 2 = write, 4 = read, 6 = both
     #[arg(short = 'p', long = "perm")]
     perm: Option<u32>,
-    /// Topic attributes, such as +message.type=FIFO
+    /// Topic attributes, such as +message.type=FIFO,+reserve.time=48 (hours); -reserve.time restores the default
     #[arg(short = 'a', long = "attributes", allow_hyphen_values = true)]
     attributes: Option<String>,
     /// `true` is shorthand for -a +message.type=FIFO
@@ -338,7 +339,8 @@ pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> Cli
 
 impl UpdateTopic {
     fn translate(self) -> CliResult<CreateTopic> {
-        let message_type = self.attributes.as_deref().map(message_type).transpose()?.flatten();
+        let Attributes { message_type, retention_s } =
+            Attributes::parse(self.attributes.as_deref().unwrap_or_default()).map_err(CliError::usage)?;
         match (self.order, message_type) {
             (Some(true), Some(kind)) if !topic_type::takes_fifo(kind) => {
                 let name = topic_type::name(kind);
@@ -361,6 +363,7 @@ impl UpdateTopic {
             read_queues: self.read_queues,
             message_type: message_type.or(ordered.and_then(|ordered| u32::try_from(ordered).ok())),
             perm: self.perm,
+            retention: retention_s,
             namespace: String::new(),
             broker_groups: self.broker_groups,
             create_only: false,
@@ -370,25 +373,43 @@ impl UpdateTopic {
     }
 }
 
-/// Parses `+message.type=FIFO` and rejects any other attribute.
-fn message_type(attributes: &str) -> CliResult<Option<u32>> {
-    let mut found = None;
-    for attribute in attributes.split(',').map(str::trim).filter(|attribute| !attribute.is_empty()) {
-        match attribute.strip_prefix('+').and_then(|attribute| attribute.split_once('=')) {
-            Some(("message.type", name)) => {
-                let kind = topics::message_type(name).map_err(CliError::usage)?;
-                if found.replace(kind).is_some_and(|previous| previous != kind) {
-                    return Err(CliError::usage("+message.type is given twice with different values"));
+/// The topic attributes that RaftMQ has. An unset one is not named.
+#[derive(Debug, Default, PartialEq)]
+struct Attributes {
+    message_type: Option<u32>,
+    retention_s: Option<u64>,
+}
+
+impl Attributes {
+    /// Parses a list such as `+message.type=FIFO,+reserve.time=48`, and rejects any other attribute.
+    fn parse(list: &str) -> Result<Self, String> {
+        let mut found = Self::default();
+        for attribute in list.split(',').map(str::trim).filter(|attribute| !attribute.is_empty()) {
+            let (key, value) = attribute.split_once('=').unwrap_or((attribute, ""));
+            let differs = match (key, value) {
+                ("+message.type", _) => replaces(&mut found.message_type, topics::message_type(value)?),
+                ("+reserve.time", _) => {
+                    replaces(&mut found.retention_s, topic_retention::parse_hours(value)?)
                 }
-            }
-            _ => {
-                return Err(CliError::usage(format!(
-                    "unsupported attribute `{attribute}`; only +message.type=... is supported"
-                )));
+                ("-reserve.time", "") => replaces(&mut found.retention_s, 0),
+                _ => {
+                    return Err(format!(
+                        "unsupported attribute `{attribute}`; only +message.type=..., +reserve.time=HOURS and \
+                         -reserve.time are supported"
+                    ));
+                }
+            };
+            if differs {
+                return Err(format!("{key} is given twice with different values"));
             }
         }
+        Ok(found)
     }
-    Ok(found)
+}
+
+/// Stores a value, and returns whether there was a different one.
+fn replaces<T: Copy + PartialEq>(slot: &mut Option<T>, value: T) -> bool {
+    slot.replace(value).is_some_and(|previous| previous != value)
 }
 
 impl UpdateSubGroup {
@@ -417,10 +438,21 @@ mod tests {
 
     #[test]
     fn message_type_is_parsed_from_attributes() {
+        let message_type = |list| Attributes::parse(list).map(|found| found.message_type);
         assert_eq!(message_type("+message.type=FIFO"), Ok(Some(2)));
         assert_eq!(message_type(""), Ok(None));
         assert!(message_type("+message.type=X").is_err());
         assert!(message_type("-message.type").is_err());
         assert!(message_type("+else=1").is_err());
+    }
+
+    #[test]
+    fn retention_is_parsed_from_attributes() {
+        let retention = |list| Attributes::parse(list).map(|found| found.retention_s);
+        assert_eq!(retention("+message.type=FIFO,+reserve.time=2"), Ok(Some(7_200)));
+        assert_eq!(retention("+message.type=FIFO"), Ok(None));
+        assert_eq!(retention("-reserve.time,+reserve.time=-1"), Ok(Some(0)));
+        assert!(retention("+reserve.time=2,-reserve.time").is_err());
+        assert!(retention("+reserve.time").is_err());
     }
 }

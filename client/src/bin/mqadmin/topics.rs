@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use mq_client::admin::cluster::{BrokerGroups, Gaps, Survey};
 use mq_client::admin::{Admin, AdminError};
-use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest, TopicInfo, TopicRouteGroup};
-use mq_protocol::plan::{self, Name, Request, TopicSpec, is_derived};
+use mq_protocol::cluster::topic_usage::Holder;
+use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest, TopicInfo, TopicRouteGroup, TopicUsage};
+use mq_protocol::plan::{self, Name, Request, Scope, TopicSpec, is_derived};
 use mq_protocol::{MessageType, names, topic_type};
 use serde_json::json;
 
@@ -15,7 +17,7 @@ use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::progress::Progress;
 use crate::resources::{self, TOPIC};
-use crate::{output, tsv};
+use crate::{output, topic_retention, tsv};
 
 /// The brokers' limit, repeated here so that a table is rejected before any of its rows is created.
 pub(crate) const QUEUES_MAX: u32 = 1_024;
@@ -24,8 +26,10 @@ pub(crate) const QUEUES_MAX: u32 = 1_024;
 pub(crate) enum TopicCommand {
     /// Create a topic, update the given settings of an existing one, or extend it to other broker groups
     Create(CreateTopic),
-    /// List the topics of all broker groups
+    /// List the topics of all broker groups, with their retention, their size and what holds their messages
     List,
+    /// Like `list`, for one topic
+    Show(NamedTopic),
     /// Show the broker groups and leaders that serve a topic
     Route(NamedTopic),
     /// Give all copies of a FIFO topic one placement, after `status` has reported that they differ; deletes nothing
@@ -49,7 +53,7 @@ pub(crate) struct CreateTopic {
     /// Topic name
     #[arg(short = 't', long = "topic", required_unless_present = "from", conflicts_with = "from")]
     pub(crate) topic: Option<String>,
-    /// Tab-separated file with the columns name, type and queues; other options fill empty cells
+    /// Tab-separated file with the columns name, type, queues and retention; other options fill empty cells
     #[arg(long, value_name = "FILE.tsv")]
     pub(crate) from: Option<PathBuf>,
     /// Number of queues that take new messages, 8 for a new topic; after lowering it, the other queues stay readable
@@ -64,6 +68,10 @@ pub(crate) struct CreateTopic {
     /// Permission: 2 = write, 4 = read, 6 = both
     #[arg(long, value_parser = clap::value_parser!(u32).range(0..=7))]
     pub(crate) perm: Option<u32>,
+    /// Age after which messages are deleted even if they are not consumed, such as 12h or 30d, or `default` for the
+    /// broker's settings. Also for a %DLQ% or %RETRY% topic
+    #[arg(long, value_name = "DURATION", value_parser = topic_retention::parse)]
+    pub(crate) retention: Option<u64>,
     /// Namespace of the topic
     #[arg(long, default_value = "")]
     pub(crate) namespace: String,
@@ -92,6 +100,7 @@ pub(crate) async fn run(options: &GlobalOptions, command: TopicCommand) -> CliRe
     match command {
         TopicCommand::Create(create) => run_create(options, create).await,
         TopicCommand::List => list(options).await,
+        TopicCommand::Show(named) => show(options, named).await,
         TopicCommand::Route(named) => route(options, &named).await,
         TopicCommand::Repair(named) => repair(options, named).await,
         TopicCommand::Delete(named) => delete(options, &named).await,
@@ -103,15 +112,26 @@ pub(crate) fn queue_count(text: &str) -> Result<u32, String> {
 }
 
 pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> CliResult {
-    let specs = specs(&create)?;
+    let mut specs = specs(&create)?;
     for spec in specs.iter().filter(|spec| spec.topic.message_type == Some(MessageType::Lite as u32)) {
         let name = &spec.topic.name;
         output::warning(format!(
             "topic {name}: LITE messages are not supported; every send will be rejected"
         ));
     }
-    let (groups, scope) =
+    let (groups, mut scope) =
         (options.all_broker_groups(&create.broker_groups).await?, options.scope(&create.broker_groups));
+    if let [spec] = &mut specs[..]
+        && is_derived(&spec.topic.name)
+    {
+        // Every broker group creates its copy on demand, with one queue and without asking the others.
+        if scope == Scope::Default {
+            scope = Scope::Everywhere;
+        }
+        if copies(&groups, &spec.topic.namespace, &spec.topic.name).await.require_any()?.found.is_empty() {
+            spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(1));
+        }
+    }
     let progress = Progress::with_total("updating topics", specs.len() as u64);
     let report = groups.put_topics(&specs, &scope, &|| progress.add(1)).await?;
     drop(progress);
@@ -120,7 +140,9 @@ pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> 
 
 fn check_name(name: &str) -> Result<(), String> {
     if is_derived(name) {
-        return Err(format!("{name:?} is reserved for retry and dead-letter topics"));
+        return Err(format!(
+            "{name:?} is reserved for retry and dead-letter topics; to set its retention, use --topic with --retention"
+        ));
     }
     names::topic(name).map_err(|error| error.to_string())
 }
@@ -133,20 +155,25 @@ fn specs(create: &CreateTopic) -> CliResult<Vec<TopicSpec>> {
         queues: create.queues,
         permission: create.perm,
         message_type: create.message_type,
+        retention_s: create.retention,
         create_only: create.create_only,
         allow_reorder: create.allow_reorder,
         allow_several_broker_groups: create.allow_several_broker_groups,
     };
     let Some(path) = &create.from else {
-        check_name(&base.name).map_err(CliError::usage)?;
+        match base.retention_s {
+            Some(_) => names::topic(&base.name).map_err(CliError::usage)?,
+            None => check_name(&base.name).map_err(CliError::usage)?,
+        }
         return Ok(vec![TopicSpec { read_queues: create.read_queues, ..base.into() }]);
     };
-    tsv::read(path, &["name", "type", "queues"], |row| {
+    tsv::read(path, &["name", "type", "queues", "retention"], |row| {
         row.parse("name", check_name)?;
         Ok(TopicSpec::from(PutTopicRequest {
             name: row.name()?.to_owned(),
             queues: row.parse("queues", queue_count)?.or(base.queues),
             message_type: row.parse("type", message_type)?.or(base.message_type),
+            retention_s: row.parse("retention", topic_retention::parse)?.or(base.retention_s),
             ..base.clone()
         }))
     })
@@ -188,15 +215,51 @@ pub(crate) async fn copies(groups: &BrokerGroups, namespace: &str, name: &str) -
 
 pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
     let groups = options.broker_groups(&[]).await?;
-    let survey = groups.ask(async |admin, group| admin.topics(&group, true).await).await.require_any()?;
+    let all = Name::default();
+    let survey =
+        groups.ask(async |admin, group| admin.topics_with_usage(&group, &all).await).await.require_any()?;
+    print_copies(options, survey.found)?;
+    output::check_complete(&survey.gaps)
+}
+
+async fn show(options: &GlobalOptions, NamedTopic { namespace, topic }: NamedTopic) -> CliResult {
+    names::topic(&topic).map_err(CliError::usage)?;
+    let (name, groups) = ((namespace, topic), options.broker_groups(&[]).await?);
+    let survey = groups.ask(async |admin, group| admin.topics_with_usage(&group, &name).await).await;
+    let survey = survey.for_topic(&groups.admin, &name.0, &name.1).await.require_any()?;
+    if survey.found.iter().all(|(_, copies)| copies.is_empty()) {
+        output::check_complete(&survey.gaps)?;
+        return Err(CliError::not_found(format!("topic {} does not exist", plan::display(&name))));
+    }
+    print_copies(options, survey.found)?;
+    output::check_complete(&survey.gaps)
+}
+
+/// Returns what keeps the messages of a copy on a full disk, for JSON and for a table.
+fn holder(usage: &TopicUsage) -> Option<(&'static str, String)> {
+    match usage.holder() {
+        Holder::Retention => None,
+        Holder::ConsumerGroup => Some(("consumer_group", format!("group {}", usage.consumer_group))),
+        Holder::DeadLetters => Some(("dead_letters", "unread dead letters".to_owned())),
+        Holder::NoSubscriber => Some(("no_subscriber", "no subscriber yet".to_owned())),
+    }
+}
+
+fn print_copies(options: &GlobalOptions, found: Vec<(String, Vec<TopicInfo>)>) -> CliResult {
     let (mut rows, mut values) = (Vec::new(), Vec::new());
-    for ((namespace, name), infos) in by_name(survey.found) {
+    for ((namespace, name), infos) in by_name(found) {
         for (group, info) in infos {
-            let kind = topic_type::name(info.message_type);
+            // Brokers of earlier releases report no usage.
+            let (kind, usage) = (topic_type::name(info.message_type), info.usage.as_ref());
+            let (holder_name, held_by) = usage.and_then(holder).unzip();
+            let (bytes, needed) = usage.map(|usage| (usage.bytes, usage.needed_messages)).unzip();
+            let holder_group = usage.map(|usage| &usage.consumer_group).filter(|name| !name.is_empty());
             values.push(json!({
                 "namespace": namespace, "topic": name, "broker_group": group, "type": kind, "queues": info.queues,
                 "permission": info.permission, "messages": info.stored(), "id": info.id,
                 "incarnation": info.incarnation, "write_queues": info.write_queue_count(), "placement": info.placement,
+                "retention_s": info.own_retention_s(), "bytes": bytes, "needed_messages": needed,
+                "holder": holder_name, "holder_group": holder_group,
                 "queue_offsets": info.queue_info.iter().map(|queue| json!({
                     "queue": queue.queue, "min": queue.min_offset, "max": queue.max_offset,
                 })).collect::<Vec<_>>(),
@@ -210,13 +273,28 @@ pub(crate) async fn list(options: &GlobalOptions) -> CliResult {
                 group,
                 info.write_queue_count().to_string(),
                 info.placement.join(","),
+                topic_retention::display(info.retention_s),
+                bytes.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default(),
+                needed.map(|count| count.to_string()).unwrap_or_default(),
+                held_by.unwrap_or_default(),
             ]);
         }
     }
-    let heading =
-        ["TOPIC", "TYPE", "QUEUES", "PERM", "MESSAGES", "BROKER GROUP", "WRITE QUEUES", "PLACEMENT"];
-    output::records(options, values, &heading, rows)?;
-    output::check_complete(&survey.gaps)
+    let heading = [
+        "TOPIC",
+        "TYPE",
+        "QUEUES",
+        "PERM",
+        "MESSAGES",
+        "BROKER GROUP",
+        "WRITE QUEUES",
+        "PLACEMENT",
+        "RETENTION",
+        "SIZE",
+        "NEEDED",
+        "HELD BY",
+    ];
+    output::records(options, values, &heading, rows)
 }
 
 pub(crate) async fn route(options: &GlobalOptions, named: &NamedTopic) -> CliResult {

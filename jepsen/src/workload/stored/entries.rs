@@ -90,7 +90,7 @@ async fn read_after_purges(context: Arc<Context>, count: Arc<AtomicU64>) {
 /// Lists the topics of the actor's broker group with their offsets, or only the named one.
 pub(super) async fn topics(c: &mut Actor, namespace: &str, name: &str) -> Step<Vec<TopicInfo>> {
     let (group, namespace, name) = (c.broker_group(), namespace.to_owned(), name.to_owned());
-    let request = ListTopicsRequest { group, with_queues: true, namespace, name };
+    let request = ListTopicsRequest { group, with_queues: true, namespace, name, with_usage: false };
     Ok(c.rpc::<ListTopicsResponse>("BrokerAdmin/ListTopics", Retry::Safe, request).await?.topics)
 }
 

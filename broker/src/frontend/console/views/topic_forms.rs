@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use mq_protocol::cluster::{DeleteTopicRequest, ListTopicsRequest, PutTopicRequest, TopicInfo};
+use mq_protocol::internal::RETENTION_S_MAX;
 use mq_protocol::placement::DEFAULT_QUEUES;
 use mq_protocol::topic_type;
 
@@ -11,13 +12,29 @@ use crate::frontend::console::forms::{self, Done, Edit, checkbox, common};
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::params::{invalid, topic_url};
 use crate::frontend::console::session::Session;
-use crate::frontend::console::widgets::{card, count, field, label, text_field, warnings};
+use crate::frontend::console::widgets::{card, count, field, label, retention, text_field, warnings};
 use crate::model::{Resource, Result, is_derived};
 use crate::service::cluster_progress::Totals;
 use crate::service::data::MAX_QUEUES;
 
 const TYPES: [&str; 6] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "MIXED"];
 const NAME: [&str; 2] = ["namespace", "topic"];
+const RETENTION_HINT: &str = "such as 12h or 30d, or default";
+
+/// Parses a retention into seconds. 0 selects the broker's settings.
+fn parse_retention(text: &str) -> Result<u64> {
+    if text.eq_ignore_ascii_case("default") {
+        return Ok(0);
+    }
+    let whole = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() == 0);
+    whole.map(|time| time.as_secs()).filter(|seconds| (1..=RETENTION_S_MAX).contains(seconds)).ok_or_else(
+        || {
+            let expected =
+                format!("default or a duration in whole seconds from 1s to {}", retention(RETENTION_S_MAX));
+            invalid("retention", &expected, text)
+        },
+    )
+}
 
 fn put_request(topic: &Resource) -> PutTopicRequest {
     PutTopicRequest { namespace: topic.namespace.clone(), name: topic.name.clone(), ..Default::default() }
@@ -37,7 +54,7 @@ pub(super) fn buttons(session: &Session, topic: &Resource) -> Markup {
         @if session.permits(&delete_request(topic)) {
             a.button.danger href=(topic_url("/topic/delete", topic, &[])) { "Delete" }
         }
-        @if !is_derived(&topic.name) && session.permits(&put_request(topic)) {
+        @if session.permits(&put_request(topic)) {
             a.button href=(topic_url("/topic/edit", topic, &[])) { "Edit" }
         }
     }
@@ -58,6 +75,7 @@ pub(super) fn new(session: &Session) -> Page {
         form.stacked method="post" action="/topics/new" {
             div.row { (field("Name", "", name)) (text_field(params, "namespace", "Namespace", "optional")) }
             div.row { (field("Type", "", kind)) (field("Queues", "per broker group", queues)) }
+            div.row { (text_field(params, "retention", "Retention", RETENTION_HINT)) }
             p.hint {
                 "The topic is created in every broker group. A FIFO or MIXED topic goes to the one with the fewest "
                 "FIFO topics, which keeps its messages in order."
@@ -71,7 +89,13 @@ pub(super) fn new(session: &Session) -> Page {
 pub(super) async fn create(session: &Session) -> Result<Outcome> {
     let kind = Some(session.params.text("type")).filter(|kind| !kind.is_empty()).unwrap_or(TYPES[0]);
     let unknown = || invalid("type", &format!("one of {}", TYPES.join(", ")), kind);
+    if is_derived(session.params.text("topic")) {
+        let expected = "a name that is not reserved for retry and dead-letter topics";
+        return Err(invalid("topic", expected, session.params.text("topic")));
+    }
+    let retention = Some(session.params.text("retention")).filter(|text| !text.is_empty());
     let request = PutTopicRequest {
+        retention_s: retention.map(parse_retention).transpose()?,
         queues: Some(session.params.number("queues")?.unwrap_or(DEFAULT_QUEUES)),
         message_type: Some(topic_type::parse(kind).ok_or_else(unknown)?),
         create_only: true,
@@ -99,11 +123,17 @@ pub(super) async fn edit(session: &Session) -> Result<Page> {
     let ((copies, gaps), edit) = (copies(session, &topic).await?, Edit(params));
     let permissions = [("6", access(6)), ("4", access(4)), ("2", access(2)), ("0", access(0))];
     let fields = html! {
-        div.row {
-            (edit.input("queues", "Write queues", "per broker group", &common(&copies, TopicInfo::write_queue_count)))
-            (edit.select("permission", "Access", &permissions, &common(&copies, |copy| copy.permission)))
+        @if !is_derived(&topic.name) {
+            div.row {
+                (edit.input("queues", "Write queues", "per broker group", &common(&copies, TopicInfo::write_queue_count)))
+                (edit.select("permission", "Access", &permissions, &common(&copies, |copy| copy.permission)))
+            }
+            p.hint { "Queues are never removed. With fewer write queues, the others are only read." }
         }
-        p.hint { "Queues are never removed. With fewer write queues, the others are only read." }
+        div.row {
+            (edit.input("retention", "Retention", RETENTION_HINT, &common(&copies, |copy| retention(copy.retention_s))))
+        }
+        p.hint { "Older messages are deleted even if they are not consumed. By default, the broker's settings apply." }
         @if copies.iter().any(TopicInfo::takes_fifo) {
             (checkbox("allow_reorder", "Allow reordering (allow_reorder): another number of queues moves message groups", false))
         }
@@ -118,12 +148,17 @@ pub(super) async fn update(session: &Session) -> Result<Outcome> {
     let request = PutTopicRequest {
         queues: edit.number("queues")?,
         permission: edit.number("permission")?,
+        retention_s: edit.changed("retention").map(parse_retention).transpose()?,
         allow_reorder: session.params.is_set("allow_reorder"),
         ..put_request(&topic)
     };
     let update = async {
         // A form that was left open must not create a deleted topic again.
         copies(session, &topic).await?;
+        // A retry or dead-letter topic accepts no request without a retention.
+        if is_derived(&topic.name) && request == put_request(&topic) {
+            return Ok(Vec::new());
+        }
         session.admin.change_topic(&session.long_context(), &request).await
     };
     let notes = session.authorized(&request, update).await?;

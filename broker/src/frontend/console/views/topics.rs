@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 use mq_protocol::cluster::list_clients_request::Of;
+use mq_protocol::cluster::topic_usage::Holder;
 use mq_protocol::cluster::{
     GetConsumerProgressRequest, ListTopicsRequest, QueueInfo, QueueOffsetsRequest, QueueOffsetsResponse,
-    ReadTopicRequest, TopicInfo,
+    ReadTopicRequest, TopicInfo, TopicUsage,
 };
 use mq_protocol::names::resource_key;
 use mq_protocol::plan::{READ, WRITE};
@@ -14,14 +15,15 @@ use mq_protocol::topic_type;
 
 use super::{clients, consumers, send, topic_forms};
 use crate::frontend::console::chart::{self, Series};
+use crate::frontend::console::forms::common;
 use crate::frontend::console::history::rate;
 use crate::frontend::console::layout::Page;
 use crate::frontend::console::listing::{Key, listing};
 use crate::frontend::console::params::topic_url;
 use crate::frontend::console::session::Session;
 use crate::frontend::console::widgets::{
-    badge, card, count, empty, filter_form, label, open_by_name, passes_filter, per_second, tiles, time,
-    topic_link, warnings,
+    NONE, badge, card, count, empty, filter_form, label, open_by_name, or_none, passes_filter, per_second,
+    retention, size, table, tiles, time, topic_link, warnings,
 };
 use crate::model::{ErrorCode, Resource, Result, is_derived, resource};
 use crate::service::cluster_progress::Progress;
@@ -57,7 +59,18 @@ pub(super) async fn list(session: &Session) -> Result<Page> {
         }
     }
     let topics = Vec::from_iter(topics.into_values().map(|copies| Row::new(session, &copies)));
-    let headings = ["Topic", "Type", "Broker groups", "Access", "#Queues", "#Stored messages", "#Messages/s"];
+    let headings = [
+        "Topic",
+        "Type",
+        "Broker groups",
+        "Access",
+        "#Queues",
+        "#Stored messages",
+        "#Messages/s",
+        "#Size",
+        "Retention",
+        "Held by",
+    ];
     let content = match (topics.is_empty(), params.text("filter")) {
         (true, "") => empty("No topics yet", "Create one here or with mqadmin topic create."),
         (true, _) => empty("No topic matches", "The filter looks for a part of the name."),
@@ -76,13 +89,33 @@ struct Row {
     queues: u64,
     stored: u64,
     rate: Option<u64>,
+    /// `None` if no broker has measured it.
+    bytes: Option<u64>,
+    retention: String,
+    /// Of the copy with the most needed messages.
+    holder: String,
+}
+
+/// Names what keeps the messages of a copy on a full disk. The text is empty if nothing does.
+fn holder(usage: &TopicUsage) -> String {
+    match usage.holder() {
+        Holder::Retention => String::new(),
+        Holder::ConsumerGroup => format!("Consumer group {}", usage.consumer_group),
+        Holder::DeadLetters => "Unread dead letters".to_owned(),
+        Holder::NoSubscriber => "No subscriber yet".to_owned(),
+    }
 }
 
 impl Row {
     fn new(session: &Session, copies: &[(&str, &TopicInfo)]) -> Self {
         let (first, all) = (copies[0].1, || copies.iter().map(|(_, copy)| *copy));
         let samples = session.history.of_topic(&(first.namespace.clone(), first.name.clone()));
+        let usage = || copies.iter().filter_map(|(_, copy)| copy.usage.as_ref());
+        let shared = common(copies, |(_, copy)| retention(copy.retention_s));
         Self {
+            bytes: usage().map(|usage| usage.bytes).reduce(u64::saturating_add),
+            retention: if shared.is_empty() { "Differs by broker group".to_owned() } else { shared },
+            holder: usage().max_by_key(|usage| usage.needed_messages).map(holder).unwrap_or_default(),
             topic: resource(&first.namespace, &first.name),
             kind: topic_type::name(first.message_type),
             broker_groups: Vec::from_iter(copies.iter().map(|(group, _)| *group)).join(", "),
@@ -93,10 +126,19 @@ impl Row {
         }
     }
 
-    fn keys(&self) -> [Key; 7] {
+    fn keys(&self) -> [Key; 8] {
         let [topic, kind, groups, access] =
             [&label(&self.topic), self.kind, &self.broker_groups, self.access].map(Key::text);
-        [topic, kind, groups, access, self.queues.into(), self.stored.into(), Key::Number(self.rate)]
+        [
+            topic,
+            kind,
+            groups,
+            access,
+            self.queues.into(),
+            self.stored.into(),
+            Key::Number(self.rate),
+            Key::Number(self.bytes),
+        ]
     }
 
     fn render(&self) -> Markup {
@@ -109,6 +151,9 @@ impl Row {
                 td.number { (count(self.queues)) }
                 td.number { (count(self.stored)) }
                 td.number { (per_second(self.rate)) }
+                td.number { (size(self.bytes)) }
+                td { (self.retention) }
+                td.wrap { (or_none(&self.holder)) }
             }
         }
     }
@@ -140,8 +185,9 @@ pub(super) async fn consumers_of(session: &Session, topic: &Resource) -> Option<
 pub(super) async fn show(session: &Session) -> Result<Page> {
     let topic = session.params.resource("topic");
     let request = offsets_request(&topic);
-    let (gathered, progress, producers) = tokio::join!(
+    let (gathered, usage, progress, producers) = tokio::join!(
         session.gather("", &request),
+        usage_of(session, &topic),
         consumers_of(session, &topic),
         clients::section(session, "Producers", &topic.namespace, Of::Topic(topic.name.clone())),
     );
@@ -167,6 +213,7 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
                 Err(error) => empty("Unavailable", &error.message),
             }))
         }
+        (card("Storage", storage(&gathered.found, &usage)))
         (card("Queues", queues(session, &topic, &gathered.found)?))
         (producers)
     };
@@ -178,6 +225,42 @@ pub(super) async fn show(session: &Session) -> Result<Page> {
         }
     };
     Ok(Page::live(label(&topic), body).with_actions(actions))
+}
+
+/// Returns a topic's usage by broker group. It comes with the list of topics, so the user must be allowed to see that.
+async fn usage_of(session: &Session, topic: &Resource) -> BTreeMap<String, TopicUsage> {
+    let Resource { namespace, name } = topic.clone();
+    let request = ListTopicsRequest { namespace, name, with_usage: true, ..Default::default() };
+    let mut usage = BTreeMap::new();
+    if session.permits(&request)
+        && let Ok(gathered) = session.gather("", &request).await
+    {
+        for (group, response) in gathered.found {
+            let copy = response
+                .topics
+                .into_iter()
+                .find(|copy| copy.namespace == topic.namespace && copy.name == topic.name);
+            usage.extend(copy.and_then(|copy| copy.usage).map(|measured| (group, measured)));
+        }
+    }
+    usage
+}
+
+fn storage(found: &[(String, QueueOffsetsResponse)], usage: &BTreeMap<String, TopicUsage>) -> Markup {
+    let rows = html! {
+        @for (group, response) in found {
+            @let measured = usage.get(group);
+            @let held_by = measured.map(holder).unwrap_or_default();
+            tr {
+                td { (group) }
+                td { (retention(response.topic.as_ref().map_or(0, |copy| copy.retention_s))) }
+                td.number { (size(measured.map(|usage| usage.bytes))) }
+                td.number { (measured.map_or_else(|| NONE.to_owned(), |usage| count(usage.needed_messages))) }
+                td.wrap { (or_none(&held_by)) }
+            }
+        }
+    };
+    table(&["Broker group", "Retention", "#Size", "#Needed messages", "Held by"], rows)
 }
 
 /// A queue with its broker group, its access and the time of its last message.

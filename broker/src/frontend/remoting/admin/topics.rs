@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mq_protocol::cluster::DeleteTopicRequest;
+use mq_protocol::internal::RETENTION_S_MAX;
 use mq_protocol::names::{self, Problem, TRACE_TOPIC};
 use mq_protocol::topic_type;
 use mq_remoting::{Frame, Rejection};
@@ -18,12 +19,10 @@ use crate::service::data::Topic;
 use crate::service::{TopicSettings, validate};
 
 const MESSAGE_TYPE: &str = "message.type";
-const DEFAULT_ATTRIBUTES: [(&str, &str); 4] = [
-    ("queue.type", "SimpleCQ"),
-    ("cleanup.policy", "DELETE"),
-    ("reserve.time", "-1"),
-    ("lite.topic.expiration", "-1"),
-];
+const RESERVE_TIME: &str = "reserve.time";
+const RESERVE_HOURS_MAX: u64 = RETENTION_S_MAX / 3_600;
+const DEFAULT_ATTRIBUTES: [(&str, &str); 3] =
+    [("queue.type", "SimpleCQ"), ("cleanup.policy", "DELETE"), ("lite.topic.expiration", "-1")];
 /// RocketMQ's default for a topic in a JSON body.
 const DEFAULT_QUEUES: u32 = 16;
 
@@ -56,13 +55,15 @@ impl TopicConfig {
 
     fn into_settings(self) -> Result<TopicSettings, Rejection> {
         require("topicSysFlag", self.topic_sys_flag, 0)?;
-        let mut message_type = None;
+        let (mut message_type, mut retention_hours) = (None, None);
         for (key, value) in self.attributes.iter().flatten() {
             match key.trim_start_matches(['+', '-']) {
                 MESSAGE_TYPE if key.starts_with('-') || value == "UNSPECIFIED" => {
                     message_type = Some(MessageType::Normal as u32)
                 }
                 MESSAGE_TYPE => message_type = Some(parse_type(value)?),
+                RESERVE_TIME if key.starts_with('-') => retention_hours = Some(0),
+                RESERVE_TIME => retention_hours = Some(parse_hours(value)?),
                 _ => require_default_attribute(key, value, &DEFAULT_ATTRIBUTES)?,
             }
         }
@@ -72,6 +73,7 @@ impl TopicConfig {
             write_queues: self.write_queue_nums.unwrap_or(DEFAULT_QUEUES),
             permission: self.perm.unwrap_or(6),
             message_type,
+            retention_hours,
         })
     }
 }
@@ -80,6 +82,17 @@ fn parse_type(name: &str) -> Result<u32, Rejection> {
     topic_type::parse(name).filter(|kind| *kind != MessageType::Lite as u32).ok_or_else(|| {
         let allowed = "NORMAL, FIFO, DELAY, TRANSACTION, PRIORITY or MIXED";
         Rejection::invalid(format!("{MESSAGE_TYPE} must be {allowed}, got {:?}", shorten(name)))
+    })
+}
+
+/// Parses `reserve.time`. As in RocketMQ, both -1 and 0 select the broker's retention.
+fn parse_hours(text: &str) -> Result<u64, Rejection> {
+    let hours = if text == "-1" { Some(0) } else { text.parse::<u64>().ok() };
+    hours.filter(|hours| *hours <= RESERVE_HOURS_MAX).ok_or_else(|| {
+        Rejection::invalid(format!(
+            "{RESERVE_TIME} must be -1 to {RESERVE_HOURS_MAX} hours, got {:?}",
+            shorten(text)
+        ))
     })
 }
 
@@ -116,14 +129,14 @@ pub(crate) async fn delete(call: &Call, _: Leader<'_>) -> Result<Frame> {
 
 pub(crate) async fn get(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let topic = call.admin().current_topic(leader, call.request.text("topic")?).await?;
-    Ok(Frame::ok().with_json(&describe(&topic)))
+    Ok(Frame::ok().with_json(&describe(leader, &topic)))
 }
 
 /// Returns all topics. Without `totalTopicNum` in the response, a client that asked for a page knows that it has all.
 pub(crate) async fn list(call: &Call, leader: Leader<'_>) -> Result<Frame> {
     let (index, topics) = call.admin().current_topics(leader).await?;
     let topics = topics.iter().filter(|topic| topic.namespace.is_empty());
-    let table: BTreeMap<_, _> = topics.map(|topic| (&topic.name, describe(topic))).collect();
+    let table: BTreeMap<_, _> = topics.map(|topic| (&topic.name, describe(leader, topic))).collect();
     Ok(Frame::ok().with_json(&json!({ "topicConfigTable": table, "dataVersion": data_version(index) })))
 }
 
@@ -135,7 +148,11 @@ pub(crate) async fn list_system(call: &Call, leader: Leader<'_>) -> Result<Frame
     Ok(Frame::ok().with_json(&json!({ "topicList": names })))
 }
 
-fn describe(topic: &Topic) -> Value {
+fn describe(leader: Leader<'_>, topic: &Topic) -> Value {
+    let mut attributes = json!({ MESSAGE_TYPE: topic_type::name(topic.message_type) });
+    if let Some(hours) = leader.retention_hours(topic) {
+        attributes[RESERVE_TIME] = hours.to_string().into();
+    }
     json!({
         "topicName": topic.name,
         "readQueueNums": topic.queues,
@@ -144,6 +161,6 @@ fn describe(topic: &Topic) -> Value {
         "topicFilterType": "SINGLE_TAG",
         "topicSysFlag": 0,
         "order": false,
-        "attributes": { MESSAGE_TYPE: topic_type::name(topic.message_type) },
+        "attributes": attributes,
     })
 }

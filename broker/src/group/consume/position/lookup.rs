@@ -47,7 +47,7 @@ fn first_reused(view: &StateView, queue: QueueId) -> Result<Option<u64>, BrokerE
     }
     let recovered_at = view.recovery().map(|epoch| LogOffset(epoch.first_offset));
     recovered_at
-        .filter(|at| *at >= view.floor().offset)
+        .filter(|at| *at >= view.shared().retained.read().start())
         .map(|at| read::first_from(view, queue, at))
         .transpose()
 }

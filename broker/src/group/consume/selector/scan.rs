@@ -159,7 +159,7 @@ impl<'a> Scan<'a> {
                 break;
             }
             let Some(unit) = self.unit(queue, retry.position)? else { continue };
-            let proceed = match self.examine(&unit, Kind::Retry, locked)? {
+            let proceed = match self.examine(queue.key.queue, &unit, Kind::Retry, locked)? {
                 Verdict::Match(hash) => {
                     (!locked || hash == NO_MESSAGE_GROUP || seen.insert(hash))
                         && self.redeliver(queue, unit, retry)
@@ -191,7 +191,7 @@ impl<'a> Scan<'a> {
                 break;
             }
             let Some(unit) = self.unit(queue, position)? else { continue };
-            let Some(stored) = self.read(&unit, Kind::First)? else { continue };
+            let Some(stored) = self.read(queue.key.queue, &unit, Kind::First)? else { continue };
             let message_group = message_group_of(&stored.properties()?);
             queue.selected.identified.push(GroupedOffset { position, message_group });
             queue.selected.reservation.held.push(position);
@@ -212,7 +212,7 @@ impl<'a> Scan<'a> {
             }
             let Some(unit) = self.unit(queue, offset)? else { continue };
             // The filter may have changed while the message waited.
-            match self.examine(&unit, Kind::First, !self.request.filter.is_all())? {
+            match self.examine(queue.key.queue, &unit, Kind::First, !self.request.filter.is_all())? {
                 Verdict::Match(_) => {
                     let candidate =
                         Candidate { offset, unit, redelivery: None, resumed: true, message_group: None };
@@ -295,7 +295,7 @@ impl<'a> Scan<'a> {
         seen: &mut FxHashSet<u64>,
     ) -> Result<bool, ReadError> {
         let ordered = self.request.resolved.group.ordered;
-        let hash = match self.examine(&unit, Kind::First, ordered)? {
+        let hash = match self.examine(queue.key.queue, &unit, Kind::First, ordered)? {
             Verdict::Match(hash) => hash,
             Verdict::Skip => return Ok(true),
             Verdict::Stop => return Ok(false),
@@ -393,7 +393,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Applies the filter. Unless `read` is set, a tag filter is applied only to the tag hash.
-    fn examine(&mut self, unit: &Unit, kind: Kind, read: bool) -> Result<Verdict, ReadError> {
+    fn examine(&mut self, queue: QueueId, unit: &Unit, kind: Kind, read: bool) -> Result<Verdict, ReadError> {
         let filter = self.request.filter;
         if !filter.may_match(unit.tag_hash, Some(self.request.resolved.group.id)) {
             return Ok(Verdict::Skip);
@@ -404,7 +404,7 @@ impl<'a> Scan<'a> {
         if self.budgets[kind as usize].is_exhausted() {
             return Ok(Verdict::Stop);
         }
-        let Some(stored) = self.read(unit, kind)? else { return Ok(Verdict::Skip) };
+        let Some(stored) = self.read(queue, unit, kind)? else { return Ok(Verdict::Skip) };
         let properties = stored.properties()?;
         Ok(if filter.matches(&properties) {
             Verdict::Match(message_group_of(&properties))
@@ -414,11 +414,16 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads a record and charges it to the budget. Returns `None` if it was purged.
-    fn read(&mut self, unit: &Unit, kind: Kind) -> Result<Option<StoredMessage>, ReadError> {
+    fn read(&mut self, queue: QueueId, unit: &Unit, kind: Kind) -> Result<Option<StoredMessage>, ReadError> {
         let budget = &mut self.budgets[kind as usize];
         budget.records = budget.records.saturating_sub(1);
         budget.bytes = budget.bytes.saturating_sub(u64::from(unit.size));
-        read::read_inline(&self.selector.view.shared().records, unit.offset, self.request.may_block)
+        let shared = self.selector.view.shared();
+        let stored = read::read_inline(&shared.records, unit.offset, self.request.may_block)?;
+        if stored.is_none() {
+            read::require_purged(&shared, queue, unit.offset)?;
+        }
+        Ok(stored)
     }
 
     fn unit(&self, queue: &QueueScan, offset: u64) -> Result<Option<Unit>, ReadError> {

@@ -103,7 +103,7 @@ fn indexed(
     deadline: Instant,
 ) -> Result<Vec<LogOffset>, BrokerError> {
     let mut offsets = Vec::new();
-    let found = view.shared().index.find(key_hash(topic.id, key), (0, u32::MAX), deadline, &mut |offset| {
+    let found = view.shared().find_key(key_hash(topic.id, key), (0, u32::MAX), deadline, &mut |offset| {
         offsets.push(offset);
         Ok(offsets.len() < max)
     });

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use mq_protocol::cluster::{ExponentialPolicy, SubscriptionGroupInfo, TopicInfo};
+use mq_protocol::internal::RETENTION_S_MAX;
 use mq_protocol::plan::{Inventory, READ, WRITE, placement_of};
 use mq_protocol::topic_type;
 use serde::de::DeserializeOwned;
@@ -39,6 +40,9 @@ pub(super) struct TopicEntry {
     r#type: String,
     #[serde(default)]
     placement: Vec<String>,
+    /// Written only if the topic has its own, because earlier releases reject the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    retention_s: Option<u64>,
     copies: Vec<TopicCopy>,
 }
 
@@ -97,19 +101,24 @@ impl TopicEntry {
             name: name.1.clone(),
             r#type: topic_type::name(kind).to_owned(),
             placement: placement_of(&copies),
+            retention_s: copies.iter().filter_map(|(_, copy)| copy.own_retention_s()).max(),
             copies: copies.iter().map(copy).collect(),
         }
     }
 
     fn definition(self) -> Result<Topic, String> {
         let kind = message_type(self.r#type.trim())?;
+        let retention_s = self.retention_s;
+        if let Some(seconds) = retention_s.filter(|seconds| *seconds > RETENTION_S_MAX) {
+            return Err(format!("retention_s must be 0 to {RETENTION_S_MAX}, got {seconds}"));
+        }
         let copies = by_broker_group(self.copies.into_iter().map(TopicCopy::queues))?;
         let placement = match (topic_type::takes_fifo(kind), self.placement.is_empty()) {
             (true, true) => copies.keys().cloned().collect(),
             (false, false) => return Err("only a FIFO or MIXED topic has a placement".to_owned()),
             _ => BTreeSet::from_iter(self.placement).into_iter().collect(),
         };
-        Ok(Topic { message_type: Some(kind), layout: Layout::Exact { copies, placement } })
+        Ok(Topic { message_type: Some(kind), retention_s, layout: Layout::Exact { copies, placement } })
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Export {
     /// Export only the consumer groups, to subscriptionGroup.json
     #[arg(short = 'g', long = "subscriptionGroup")]
     only_consumer_groups: bool,
-    /// Include retry and dead-letter topics
+    /// Include the retry and dead-letter topics that have no retention of their own
     #[arg(short = 's', long = "specialTopic")]
     derived_topics: bool,
 }
@@ -38,12 +38,21 @@ pub(crate) async fn run(options: &GlobalOptions, export: &Export) -> CliResult {
     let groups = options.broker_groups(&[]).await?;
     let cluster = read_cluster(&groups, "nothing was exported").await?.inventory;
     let (mut topics, mut consumer_groups) = (cluster.topic_names(), cluster.consumer_group_names());
-    topics.retain(|(_, name)| !export.only_consumer_groups && (export.derived_topics || !is_derived(name)));
+    topics.retain(|name| {
+        let has_retention = cluster.topic(name).iter().any(|(_, copy)| copy.retention_s > 0);
+        !export.only_consumer_groups && (export.derived_topics || !is_derived(&name.1) || has_retention)
+    });
     consumer_groups.retain(|_| !export.only_topics);
     for name in &topics {
         if cluster.topic(name).windows(2).any(|pair| pair[0].1.message_type != pair[1].1.message_type) {
             output::warning(format!(
                 "the copies of topic {} differ in type; one type is exported",
+                display(name)
+            ));
+        }
+        if cluster.topic(name).windows(2).any(|pair| pair[0].1.retention_s != pair[1].1.retention_s) {
+            output::warning(format!(
+                "the copies of topic {} differ in retention; the longest one that is set is exported",
                 display(name)
             ));
         }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use mq_protocol::names;
 use mq_protocol::plan::is_derived;
 
-use super::{Definitions, Exclusion, Item, document, fastjson, rocketmq};
+use super::{Definitions, Exclusion, Item, Layout, Topic, document, fastjson, rocketmq};
 use crate::error::{CliError, CliResult};
 use crate::input;
 
@@ -29,16 +29,24 @@ pub(super) fn read(paths: &[PathBuf]) -> CliResult<Definitions> {
 
 /// Excludes the items with invalid, internal or repeated names.
 pub(super) fn validated(all: Definitions) -> Definitions {
-    let topics = checked(all.topics, |name| match is_derived(name) {
-        true => Err(Exclusion::Skipped("brokers create retry and dead-letter topics on demand".to_owned())),
-        false => Ok(names::topic(name).map_err(|error| error.to_string())?),
-    });
+    let topics =
+        checked(all.topics, |name, topic| match is_derived(name) && !topic.is_some_and(exports_retention) {
+            true => {
+                Err(Exclusion::Skipped("brokers create retry and dead-letter topics on demand".to_owned()))
+            }
+            false => Ok(names::topic(name).map_err(|error| error.to_string())?),
+        });
     let consumer_groups =
-        checked(all.consumer_groups, |name| match name.starts_with(names::RETIRED_PREFIX) {
+        checked(all.consumer_groups, |name, _| match name.starts_with(names::RETIRED_PREFIX) {
             true => Err(Exclusion::Skipped("the mark of a retired broker group".to_owned())),
             false => Ok(names::group(name).map_err(|error| error.to_string())?),
         });
     Definitions { topics, consumer_groups, warnings: all.warnings }
+}
+
+/// Returns whether a topic comes from a RaftMQ export and names a retention.
+fn exports_retention(topic: &Topic) -> bool {
+    topic.retention_s.is_some() && matches!(topic.layout, Layout::Exact { .. })
 }
 
 fn expand(path: &Path) -> CliResult<Vec<PathBuf>> {
@@ -65,12 +73,15 @@ fn parse(text: &str) -> Result<Definitions, String> {
 }
 
 /// Sorts the items, merges those of one name, and checks the names.
-fn checked<T: PartialEq>(items: Vec<Item<T>>, check_name: fn(&str) -> Result<(), Exclusion>) -> Vec<Item<T>> {
+fn checked<T: PartialEq>(
+    items: Vec<Item<T>>,
+    check_name: fn(&str, Option<&T>) -> Result<(), Exclusion>,
+) -> Vec<Item<T>> {
     let mut by_name = BTreeMap::new();
     for mut item in items {
         let (namespace, name) = &item.name;
-        let checked =
-            check_name(name).and_then(|()| Ok(names::namespace(namespace).map_err(|e| e.to_string())?));
+        let checked = check_name(name, item.definition.as_ref().ok())
+            .and_then(|()| Ok(names::namespace(namespace).map_err(|e| e.to_string())?));
         if let Err(exclusion) = checked
             && !matches!(item.definition, Err(Exclusion::Skipped(_)))
         {

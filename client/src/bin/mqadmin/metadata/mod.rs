@@ -51,6 +51,8 @@ impl From<String> for Exclusion {
 struct Topic {
     /// `None` if the file has no type.
     message_type: Option<u32>,
+    /// `None` if the file has no retention, and 0 for the broker's settings.
+    retention_s: Option<u64>,
     layout: Layout,
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mq_protocol::internal::RETENTION_S_MAX;
 use mq_protocol::names::{self, Problem};
 use mq_protocol::plan::{READ, WRITE};
 use mq_protocol::v2::MessageType;
@@ -10,6 +11,7 @@ use serde_json::Value;
 use super::backoff::Backoff;
 use super::fastjson::{Fields, scalar, shown};
 use super::{ConsumerGroup, Definitions, Exclusion, Item, Layout, Queues, Settings, Topic};
+use crate::topic_retention::{RESERVE_TIME, parse_hours};
 use crate::topics::message_type;
 
 /// The permission bit of the topics that serve as templates for new ones.
@@ -25,7 +27,6 @@ const FIXED: &[(&str, &[&str])] = &[
     ("topicSysFlag", &["0"]),
     ("queue.type", &["simplecq"]),
     ("cleanup.policy", &["delete"]),
-    ("reserve.time", &["-1"]),
     ("lite.topic.expiration", &["-1"]),
     ("retryQueueNums", &["1"]),
     ("brokerId", &["0"]),
@@ -178,7 +179,12 @@ fn topic(
     check_name(name, "topicName", &mut fields)?;
     let queues = QueueSettings::parse(&mut fields)?;
     let mut kind = fields.boolean("order")?.filter(|order| *order).map(|_| MessageType::Fifo as u32);
+    let mut retention_s = None;
     for (key, value) in attributes(&mut fields)?.chain(fields.rest()) {
+        if key.trim_start_matches('-').eq_ignore_ascii_case(RESERVE_TIME) {
+            retention_s = Some(if key.starts_with('-') { 0 } else { reserve_time(value, notes)? });
+            continue;
+        }
         match value.as_str().map(str::trim).filter(|_| key.eq_ignore_ascii_case("message.type")) {
             Some(name) if name.eq_ignore_ascii_case("UNSPECIFIED") => {}
             Some(name) => {
@@ -193,7 +199,20 @@ fn topic(
     if kind == Some(MessageType::Lite as u32) {
         return Err(Exclusion::Invalid("LITE topics are not supported".to_owned()));
     }
-    Ok(Topic { message_type: kind, layout: layout(queues) })
+    Ok(Topic { message_type: kind, retention_s, layout: layout(queues) })
+}
+
+/// Converts `reserve.time` to seconds. RocketMQ has no upper limit, so a longer time becomes the longest retention.
+fn reserve_time(value: &Value, notes: &mut Vec<String>) -> Result<u64, String> {
+    let text = scalar(value);
+    match parse_hours(&text) {
+        Err(_) if text.parse::<u64>().is_ok() => {
+            let limit = RETENTION_S_MAX / 3_600;
+            notes.push(format!("{RESERVE_TIME} {text} becomes {limit}: a longer retention is not supported"));
+            Ok(RETENTION_S_MAX)
+        }
+        result => result,
+    }
 }
 
 /// A topic's queue counts and permission. An unset one is not in the file.

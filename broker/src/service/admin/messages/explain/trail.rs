@@ -16,6 +16,7 @@ use crate::group::consume::read;
 use crate::model::{BrokerError, origin_topic};
 use crate::service::admin::messages::{check_deadline, indexed};
 use crate::state::Topic;
+use crate::state::pins::pending_id;
 use crate::state::pointers::PointerTarget;
 use crate::state::schedule::Entry;
 use crate::state::send_back::SentBack;
@@ -86,7 +87,7 @@ impl Inquiry {
         Ok((trails, truncated))
     }
 
-    /// Finds delayed messages that have outlived the retention period.
+    /// Finds delayed messages that were relocated, which no index covers.
     fn relocated(&self) -> Result<Vec<Item>, BrokerError> {
         let floor = self.view.floor().offset;
         if floor == LogOffset(0) {
@@ -147,7 +148,16 @@ impl Inquiry {
                 }
                 let queue =
                     QueueId::new(message.trailer.topic_id, message.trailer.incarnation, record.queue_id);
-                (queue, None, if id.is_some() { id } else { self.item_id(physical, &raw)? })
+                let id = match id {
+                    Some(id) => Some(id),
+                    None if physical >= self.view.floor().offset => self.item_id(physical, &raw)?,
+                    // A kept file holds the record of a message that has left its schedule until it is rewritten.
+                    None => match shared.with_state(|state| pending_id(state, physical))? {
+                        None => return Ok(None),
+                        id => id,
+                    },
+                };
+                (queue, None, id)
             }
         };
         let text = |key| properties.get(key).unwrap_or_default().to_owned();

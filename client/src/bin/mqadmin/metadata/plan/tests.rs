@@ -82,11 +82,25 @@ fn a_raftmq_export_does_not_end_a_drain() {
     let outcome = |topic, options| {
         let copies = [("a".to_owned(), Queues { read: 8, write: 8, permission: 6 })].into();
         let layout = Layout::Exact { copies, placement: Vec::new() };
-        let definition = Ok(Topic { message_type: None, layout });
+        let definition = Ok(Topic { message_type: None, retention_s: None, layout });
         let topics = vec![Item { name: name(topic), definition, notes: Vec::new() }];
         plan_item(&catalog([4, 6]), Definitions { topics, ..Default::default() }, options).outcome
     };
     assert_eq!(outcome("t", ""), Outcome::Unchanged);
     assert_eq!(outcome("new", ""), Outcome::Failed);
     assert_eq!(outcome("new", "--broker-group a,b"), Outcome::Created);
+}
+
+#[test]
+fn reserve_time_becomes_the_retention() {
+    let reserve = |topic: &str, hours: &str| {
+        plan(&catalog([6, 6]), &json!([{ "topicName": topic, "attributes": { "+reserve.time": hours } }]), "")
+    };
+    assert_eq!(reserve("t", "48").details, ["a, b: retention from default to 2d"]);
+    assert_eq!(reserve("new", "5").details, ["a, b: NORMAL, 16 queues, RW, retention 5h"]);
+    assert_eq!(reserve("t", "-1").outcome, Outcome::Unchanged);
+    assert_eq!(reserve("t", "soon").outcome, Outcome::Failed);
+    let forever = reserve("t", "9223372036854775807");
+    assert_eq!(forever.details, ["a, b: retention from default to 3650d"]);
+    assert!(forever.notes[0].contains("becomes 87600"), "{:?}", forever.notes);
 }

@@ -10,6 +10,7 @@ use mq_protocol::topic_type::{self, takes_fifo};
 use super::{Changes, Planner, difference};
 use crate::metadata::{Copies, Layout, Name, Queues, Topic};
 use crate::output::permission_name;
+use crate::topic_retention;
 use crate::topics::QUEUES_MAX;
 
 impl Planner<'_> {
@@ -27,6 +28,7 @@ impl Planner<'_> {
             namespace: name.0.clone(),
             name: name.1.clone(),
             message_type: Some(message_type),
+            retention_s: topic.retention_s,
             allow_reorder: self.import.allow_reorder,
             ..PutTopicRequest::default()
         });
@@ -131,9 +133,12 @@ fn describe(step: &Step, copy: Option<&TopicInfo>, moves: bool) -> Option<String
     let (read, write) =
         topic.queues.map_or((old.read, old.write), |all| (all, request.write_queues.unwrap_or(all)));
     let permission = permission_name(topic.permission.unwrap_or(old.permission));
+    let retention_s = topic.retention_s.unwrap_or(base.retention_s);
+    let retention = topic_retention::display(retention_s);
     if copy.is_none() {
         let writable = if write < read { format!(", {write} write queues") } else { String::new() };
-        return Some(format!("{kind}, {read} queues{writable}, {permission}"));
+        let kept = if retention_s > 0 { format!(", retention {retention}") } else { String::new() };
+        return Some(format!("{kind}, {read} queues{writable}, {permission}{kept}"));
     }
     let is_placed = step.places() && (moves || !base.placement.is_empty());
     let all = [
@@ -141,6 +146,7 @@ fn describe(step: &Step, copy: Option<&TopicInfo>, moves: bool) -> Option<String
         difference("queues", old.read, read),
         difference("write queues", old.write, write),
         difference("permission", permission_name(old.permission), permission),
+        difference("retention", topic_retention::display(base.retention_s), retention),
         is_placed.then(|| format!("placement {}", request.placement.join(","))),
     ];
     all.into_iter().flatten().reduce(|text, next| format!("{text}, {next}"))

@@ -1,0 +1,88 @@
+//! Evaluates a `trim_all` command. The leader does so to plan, and apply to decide, so a change needs a feature level.
+
+use std::collections::BTreeMap;
+
+use mq_protocol::cluster::TrimAllCommand;
+use mq_protocol::names::DEAD_LETTER_PREFIX;
+use mq_store::{LogOffset, QueueId, QueueOffset, State, StoreError};
+
+use super::catalog::Topic;
+use super::queue_ranges::Runs;
+use super::view::Shared;
+
+/// The effect of a command.
+#[derive(Debug, Default)]
+pub(crate) struct Trims {
+    /// For each queue that loses entries: the end of their last segment, and the new minimum.
+    pub queues: BTreeMap<QueueId, (LogOffset, QueueOffset)>,
+    /// The highest offset up to which any rule applies.
+    pub reach: LogOffset,
+}
+
+impl Shared {
+    /// Returns the queues of a topic that have entries, each with its minimum and next offset.
+    pub(super) fn filled_queues<'a>(
+        &'a self,
+        topic: &'a Topic,
+    ) -> impl Iterator<Item = (QueueId, u64, u64)> + 'a {
+        (0..topic.queues).filter_map(|queue| {
+            let id = QueueId::new(topic.id, topic.incarnation, queue);
+            let (min, next) = self.queues.range(id);
+            (min < next).then_some((id, min.0, next.0))
+        })
+    }
+
+    /// Returns what a command drops below `limit`, a segment's end, at a due time. Blocks on disk I/O.
+    pub(crate) fn trims(
+        &self,
+        state: &dyn State,
+        command: &TrimAllCommand,
+        (due_time, limit): (u64, LogOffset),
+    ) -> Result<Trims, StoreError> {
+        let (size, runs, mut trims) = (self.log.segment_size(), Runs::new(state)?, Trims::default());
+        let bounded = |offset: u64| LogOffset(offset - offset % size).min(limit);
+        let segments = {
+            let retained = self.retained.read();
+            [retained.kept_segments(), retained.segments(), vec![retained.open_segment()]].concat()
+        };
+        let needs = (command.settled_below > 0).then(|| self.needs());
+        let topics = self.catalog.read().topics();
+        // Also without any topic.
+        trims.reach = bounded(command.all_below.max(command.settled_below).max(command.expired_below));
+        for topic in topics {
+            let expired_below = match self.own_retention_s(&topic, command).saturating_mul(1_000) {
+                0 => command.expired_below,
+                age => {
+                    let count = segments
+                        .partition_point(|segment| segment.store_time.saturating_add(age) <= due_time);
+                    segments[..count].last().map_or(0, |last| last.end.0).min(command.own_retention_below)
+                }
+            };
+            let forced = bounded(expired_below.max(command.all_below));
+            let reach = forced.max(bounded(command.settled_below));
+            trims.reach = trims.reach.max(reach);
+            for (queue, min, _) in self.filled_queues(&topic).take_while(|_| reach.0 > 0) {
+                let range = self.retained.read().released.trimmed_below(queue)..reach;
+                let needed = needs
+                    .as_ref()
+                    .filter(|_| !range.is_empty())
+                    .map_or(0, |needs| needs.of(&topic, queue, min).offset);
+                runs.scan(queue, range, &mut |run, _| {
+                    let is_dropped = run.segment < forced || run.next.0 <= needed;
+                    trims
+                        .queues
+                        .extend(is_dropped.then_some((queue, (LogOffset(run.segment.0 + size), run.next))));
+                    is_dropped
+                })?;
+            }
+        }
+        Ok(trims)
+    }
+
+    fn own_retention_s(&self, topic: &Topic, command: &TrimAllCommand) -> u64 {
+        match self.retained.read().topic_retention_s(topic.id) {
+            0 if topic.name.starts_with(DEAD_LETTER_PREFIX) => command.dead_letter_reserved_s,
+            seconds => seconds,
+        }
+    }
+}
