@@ -127,6 +127,7 @@ def settings(crates: list[str], struct: str, prefix: str = "") -> Iterator[tuple
     crates = defining(crates, struct)
     pattern = r"#\[serde\(deny_unknown_fields[^\n]*\n(?:#[^\n]*\n)*pub(?:\(\w+\))? struct %s \{\n(.*?)\n\}"
     body = re.findall(pattern % struct, crates[0], re.DOTALL)[0]
+    body = re.sub(r"(?:^ {4}///.*\n)*^ {4}#\[serde\(skip\)\]\n.*$", "", body, flags=re.MULTILINE)
     field = r"((?:^ {4}///.*\n)*)(?:^ {4}#\[.*\n)*^ {4}pub(?:\(\w+\))? (\w+): (.*),$"
     for comment, name, rust_type in re.findall(field, body, re.MULTILINE):
         inner = re.findall(r"\w+", rust_type)[-1]

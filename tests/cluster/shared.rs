@@ -42,7 +42,7 @@ async fn subscribe(address: &str) {
             while !is_complete(client.lock().await.call(heartbeat.clone()).await.expect("a response")) {}
         };
         tokio::time::timeout(TIMEOUT, succeeds).await.expect("a heartbeat succeeds");
-        tokio::spawn(repeat_heartbeat(Arc::clone(&client), heartbeat));
+        mq_runtime::tasks::spawn("heartbeats", repeat_heartbeat(Arc::clone(&client), heartbeat));
     }
 }
 

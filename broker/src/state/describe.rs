@@ -31,6 +31,8 @@ const QUEUE: [Field; 3] = [("topic_id", 4), ("incarnation", 4), ("queue", 4)];
 const GROUP: [Field; 2] = [("group_id", 4), ("group_incarnation", 4)];
 const ITEM: [Field; 2] = [("index", 8), ("item", 4)];
 const TARGET: [Field; 6] = [QUEUE[0], QUEUE[1], QUEUE[2], ("item_offset", 8), ("size", 4), ("tag_hash", 8)];
+const TAIL: [Field; 5] =
+    [("next", 8), ("digest", 4), ("segment_first", 8), ("segment_digest", 4), ("min", 8)];
 const SIZE: [Field; 3] = [("counted", 8), ("record_bytes", 8), ("kept_bytes", 8)];
 const SEGMENT_SIZE: [Field; 3] =
     [("segment_counted", 8), ("segment_record_bytes", 8), ("segment_kept_bytes", 8)];
@@ -44,15 +46,7 @@ fn layout(family: usize) -> Layout {
     match family {
         TOPICS => (vec![("topic_id", 4)], Vec::new(), Vec::new()),
         GROUPS => (vec![("group_id", 4)], Vec::new(), Vec::new()),
-        QUEUES => (
-            QUEUE.to_vec(),
-            [("next", 8), ("digest", 4), ("segment_first", 8), ("segment_digest", 4), ("min", 8)]
-                .into_iter()
-                .chain(SIZE)
-                .chain(SEGMENT_SIZE)
-                .collect(),
-            Vec::new(),
-        ),
+        QUEUES => (QUEUE.to_vec(), [&TAIL[..], &SIZE, &SEGMENT_SIZE].concat(), Vec::new()),
         CURSORS => {
             let fence = [("next", 8), ("reset_index", 8), ("fenced", 1), ("by_recovery", 1)];
             (progress(), [&fence[..], &[("popped", 1), ("pull_commit", 8)]].concat(), Vec::new())

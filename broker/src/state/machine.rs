@@ -361,16 +361,10 @@ impl Machine {
                 self.handover(command, head, batch, effects).unwrap_or_else(code_only)
             }),
             command::PRODUCER => decoded(item, |command| self.producer(command, batch)),
-            command::DIGEST_MARK => decoded(item, |command: DigestMarkCommand| {
-                effects.marks.push(command);
-                ItemResult::default()
-            }),
+            command::DIGEST_MARK => decoded(item, |command| defer(command, &mut effects.marks)),
             command::RETENTION => try_decoded(item, |command| self.retention(&command, head, batch, effects)),
             command::TRIM => decoded(item, |command| self.trim(command, effects)),
-            command::TRIM_ALL => decoded(item, |command| {
-                effects.trim_all.push(command);
-                ItemResult::default()
-            }),
+            command::TRIM_ALL => decoded(item, |command| defer(command, &mut effects.trim_all)),
             command::THIN => decoded(item, |command| self.thin(command, head, batch, effects)),
             command::TIME => decoded(item, |command| self.advance_due_time(command, head, batch)),
             command::SETTINGS => {
@@ -454,4 +448,10 @@ impl Machine {
             Origin::SendKey(key) => self.dedup.find(&key).map(|location| stored(location, true)),
         }
     }
+}
+
+/// Accepts a command that takes effect after its frame.
+fn defer<T>(command: T, deferred: &mut Vec<T>) -> ItemResult {
+    deferred.push(command);
+    ItemResult::default()
 }

@@ -305,7 +305,7 @@ pub(super) enum Items<'a> {
 pub(super) fn units_in(
     source: Items<'_>,
     runs: &[QueueRun],
-    put: &mut dyn FnMut(usize, &[Unit]) -> Result<(), StoreError>,
+    put: &mut (impl FnMut(usize, &[Unit]) -> Result<(), StoreError> + ?Sized),
 ) -> Result<(), StoreError> {
     let run_index: HashMap<QueueId, usize> = runs.iter().map(|run| run.id).zip(0..).collect();
     let mut remaining: Vec<u64> = runs.iter().map(|run| run.next.0.saturating_sub(run.first.0)).collect();

@@ -14,6 +14,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::v2::MessageType;
 use mq_runtime::clock::{Clock as _, ManualClock};
+use mq_store::{FileSystem as _, OsFileSystem};
 
 use crate::child_process::status;
 use crate::delay::id;
@@ -257,7 +258,7 @@ async fn a_kept_file_that_nobody_has_stops_its_consumer_and_is_reported() {
     let brokers = restart(brokers, &configs, &clock).await;
     let (path, saved) =
         (files_in(&configs[0].data.join("broker-a/kept")).remove(0), dir.path().join("saved"));
-    std::fs::rename(&path, &saved).expect("moved");
+    OsFileSystem.rename(&path, &saved).expect("moved");
     assert!(!can_read(&configs[0], 0).await);
     wait_until("the status names the file", async || {
         let status = admin(&configs[0]).get_status(mq_protocol::cluster::GetStatusRequest::default()).await;
@@ -268,7 +269,7 @@ async fn a_kept_file_that_nobody_has_stops_its_consumer_and_is_reported() {
     let pull = remoting::pull("puller", "side", 0, 0, 0);
     let response = remoting::connect(&configs[0]).await.call(pull).await.expect("a response");
     assert!(response.body.is_empty() && response.remark.contains("kept"), "{response:?}");
-    std::fs::rename(&saved, &path).expect("moved back");
+    OsFileSystem.rename(&saved, &path).expect("moved back");
     shared.assert_side_arrives_in_order().await;
     stop(brokers).await;
 }
@@ -382,4 +383,10 @@ async fn a_group_without_topics_frees_its_log() {
     }
     log.wait_until_purged(3).await;
     stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 40 minutes, and needs root or user namespaces"]
+async fn one_gib_passes_through_volumes_of_256_mib() {
+    crate::volume::send_beside_needed_messages(1_024, Duration::from_secs(2)).await;
 }

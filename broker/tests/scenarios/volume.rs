@@ -323,14 +323,16 @@ impl Volumes {
 
 const BODY: usize = 100 << 10;
 
-/// With `MQ_SPEED_BOUNDS=1`, sends 1 GiB at 0.5 MiB/s. Otherwise it sends 64 MiB without pauses.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root or user namespaces"]
 async fn no_send_is_rejected_beside_dead_letters_and_a_stopped_consumer() {
+    send_beside_needed_messages(64, Duration::ZERO).await;
+}
+
+/// Sends and consumes segments of 1 MiB, one every `pace`.
+pub async fn send_beside_needed_messages(segments: u32, pace: Duration) {
     let volumes = Volumes::start([256; 3], 2).await;
     let (mut shared, started) = (Shared::new(&volumes.configs[0]).await, Instant::now());
-    let (segments, pace) =
-        if mq_timing::speed_bounds() { (1_024, Duration::from_secs(2)) } else { (64, Duration::ZERO) };
     for count in 1..=segments {
         shared.write(1).await;
         tokio::time::sleep((pace * count).saturating_sub(started.elapsed())).await;
@@ -468,7 +470,10 @@ async fn consumed_segments_are_freed_behind_delays_traces_and_redriven_letters()
     }
     assert!(consumed_at.elapsed() < speed_bound(Duration::from_secs(60)));
 
-    log.dead_letter().await;
+    // Together they are larger than the delayed message.
+    for _ in 0..4 {
+        log.dead_letter().await;
+    }
     log.consume("g", "bulk", log.fill_bulk(2).await).await;
     log.wait_until_named(&configs, &["\"%DLQ%g\"", "consumer group \"g\""]).await;
     volumes.assert_equal_replicas().await;
