@@ -91,7 +91,7 @@ struct Row {
     rate: Option<u64>,
     /// `None` if no broker has measured it.
     bytes: Option<u64>,
-    retention: String,
+    retention_text: String,
     /// Of the copy with the most needed messages.
     holder: String,
 }
@@ -114,7 +114,7 @@ impl Row {
         let shared = common(copies, |(_, copy)| retention(copy.retention_s));
         Self {
             bytes: usage().map(|usage| usage.bytes).reduce(u64::saturating_add),
-            retention: if shared.is_empty() { "Differs by broker group".to_owned() } else { shared },
+            retention_text: if shared.is_empty() { "Differs by broker group".to_owned() } else { shared },
             holder: usage().max_by_key(|usage| usage.needed_messages).map(holder).unwrap_or_default(),
             topic: resource(&first.namespace, &first.name),
             kind: topic_type::name(first.message_type),
@@ -152,7 +152,7 @@ impl Row {
                 td.number { (count(self.stored)) }
                 td.number { (per_second(self.rate)) }
                 td.number { (size(self.bytes)) }
-                td { (self.retention) }
+                td { (self.retention_text) }
                 td.wrap { (or_none(&self.holder)) }
             }
         }
