@@ -1,5 +1,7 @@
 //! Items that only the other crates of the workspace use. They are not API, and may change in any release.
 
+pub mod topic_retention;
+
 use crate::cluster::Setting;
 use crate::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 

@@ -253,6 +253,11 @@ fn increment(from: u64, changed: ChangedTopics, info: impl Fn(&Arc<Topic>) -> To
     IncrementReport { from, to, changed: present.iter().map(info).collect(), removed }
 }
 
+/// Converts a topic for administrators, without its usage and the offset ranges of its queues.
+pub(crate) fn listed_topic(view: &StateView, topic: &Topic) -> TopicInfo {
+    TopicInfo { retention_s: view.topic_retention_s(topic), ..topic_info(topic) }
+}
+
 /// Converts a topic for reports and listings, without its retention and the offset ranges of its queues.
 pub fn topic_info(topic: &Topic) -> TopicInfo {
     TopicInfo {

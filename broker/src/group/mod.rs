@@ -209,7 +209,7 @@ impl BrokerGroup {
 
     /// Returns the topic, creating it if it is missing and `lookup.create` is set.
     pub async fn require_topic(&self, lookup: Lookup<'_>) -> Result<Arc<Topic>, BrokerError> {
-        self.require_topic_with(lookup, self.settings().default_topic_queues).await
+        self.require_topic_with(lookup, self.settings().default_topic_queues, None).await
     }
 
     /// Like [`Self::require_topic`], with the number of queues for a new topic.
@@ -217,6 +217,7 @@ impl BrokerGroup {
         &self,
         lookup: Lookup<'_>,
         queues: u32,
+        retention_s: Option<u64>,
     ) -> Result<Arc<Topic>, BrokerError> {
         let view = &self.open()?.view;
         if let Some(topic) = view.topic(lookup.namespace, lookup.name) {
@@ -232,6 +233,7 @@ impl BrokerGroup {
                 namespace: lookup.namespace.to_owned(),
                 name: lookup.name.to_owned(),
                 queues: Some(queues),
+                retention_s,
                 ..TopicCommand::default()
             };
             Box::pin(self.put_topic(&command, lookup.term, lookup.deadline)).await?;

@@ -89,7 +89,7 @@ impl BrokerGroup {
         let name =
             format!("{}{}", if delay_ms.is_some() { RETRY_PREFIX } else { DEAD_LETTER_PREFIX }, group.name);
         let lookup = Lookup { namespace: "", name: &name, create: true, term, deadline };
-        let topic = self.require_topic_with(lookup, 1).await?;
+        let topic = self.require_topic_with(lookup, 1, None).await?;
         let now = self.raft.now().max(self.raft.due_time()).max(self.open()?.view.due_time());
         let command = SendBackCommand {
             source_offset: stored.physical_offset.0,

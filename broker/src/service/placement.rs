@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use mq_protocol::cluster::{
-    ListTopicsRequest, ListTopicsResponse, QueueOffsetsRequest, QueueOffsetsResponse, TopicInfo,
-    TopicRouteGroup,
+    ListTopicsRequest, ListTopicsResponse, QueueOffsetsRequest, QueueOffsetsResponse, TopicRouteGroup,
 };
 use mq_protocol::message::properties::name;
 use mq_protocol::placement::rank;
@@ -20,7 +19,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 use super::{ClusterView, lookup_time};
-use crate::cluster::registration::topic_info;
+use crate::cluster::registration::listed_topic;
 use crate::group::BrokerGroup;
 use crate::model::{
     BrokerError, ClientInfo, Error, ErrorCode, Message, Outcome, RequestContext, Resource, Result, Route,
@@ -229,9 +228,7 @@ impl ClusterView {
         let response = self.on_leader(&cx, &target, &request, |broker, _| async move {
             broker.read_barrier(deadline).await?;
             let view = &broker.open()?.view;
-            let copy = view
-                .topic(&topic.namespace, &topic.name)
-                .map(|known| TopicInfo { retention_s: view.topic_retention_s(&known), ..topic_info(&known) });
+            let copy = view.topic(&topic.namespace, &topic.name).map(|known| listed_topic(view, &known));
             Ok(ListTopicsResponse { topics: Vec::from_iter(copy), ..Default::default() })
         });
         let listed = response.await.ok()?.topics;

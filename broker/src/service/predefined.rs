@@ -4,13 +4,11 @@
 
 use std::time::Instant;
 
-use mq_protocol::cluster::{TopicCommand, topic_command};
 use mq_protocol::feature_level::TOPIC_RETENTION;
 use mq_protocol::placement::writable_queues;
 use mq_protocol::plan::is_derived;
 use mq_protocol::predefined::{self, StoredCopy};
 use mq_protocol::{names, topic_type};
-use mq_store::Term;
 
 use super::routing::lookup;
 use super::{BrokerService, Leader, lookup_time};
@@ -69,31 +67,17 @@ impl BrokerService {
         predefined::queues(names, &topic.name, stored)
     }
 
-    /// Creates a missing topic if another copy has a retention of its own, and gives it that retention.
-    pub(super) async fn copy_retention(
+    /// Returns the retention that a copy which is created on demand takes from another one.
+    pub(super) async fn inherited_retention(
         &self,
         group: &BrokerGroup,
         topic: &Resource,
-        queues: u32,
-        term: Term,
         deadline: Instant,
-    ) -> Result<()> {
+    ) -> Option<u64> {
         if group.raft.status().feature_level < TOPIC_RETENTION {
-            return Ok(());
+            return None;
         }
-        let retention_s = self.cluster.retention_elsewhere(&group.name, topic, deadline).await;
-        if retention_s.is_some() {
-            let command = TopicCommand {
-                action: topic_command::Action::Create as i32,
-                namespace: topic.namespace.clone(),
-                name: topic.name.clone(),
-                queues: Some(queues),
-                retention_s,
-                ..TopicCommand::default()
-            };
-            group.put_topic(&command, term, deadline).await?;
-        }
-        Ok(())
+        self.cluster.retention_elsewhere(&group.name, topic, deadline).await
     }
 
     /// Creates the leader's copy of a topic, if it is predefined and missing.
@@ -109,8 +93,8 @@ impl BrokerService {
         }
         let topic = resource("", name);
         if let Some(queues) = Box::pin(self.predefined_queues(group, &topic, deadline)).await {
-            Box::pin(self.copy_retention(group, &topic, queues, term, deadline)).await?;
-            group.require_topic_with(lookup(&topic, true, term, deadline), queues).await?;
+            let retention_s = Box::pin(self.inherited_retention(group, &topic, deadline)).await;
+            group.require_topic_with(lookup(&topic, true, term, deadline), queues, retention_s).await?;
         }
         Ok(())
     }

@@ -207,11 +207,16 @@ impl BrokerService {
             Some(_) => None,
             None => Box::pin(self.queues_to_create(cx, request, group, term, deadline)).await?,
         };
-        if let Some(queues) = queues {
-            Box::pin(self.copy_retention(group, name, queues, term, deadline)).await?;
-        }
+        let retention_s = match queues {
+            Some(_) => Box::pin(self.inherited_retention(group, name, deadline)).await,
+            None => None,
+        };
         let topic = group
-            .require_topic_with(lookup(name, queues.is_some(), term, deadline), queues.unwrap_or(0))
+            .require_topic_with(
+                lookup(name, queues.is_some(), term, deadline),
+                queues.unwrap_or(0),
+                retention_s,
+            )
             .await?;
         self.cluster.check_message_groups(&group.name, &topic, request, term, deadline).await?;
         // As in RocketMQ, a remoting producer may follow its route until the next refresh, unless the topic is ordered.

@@ -442,7 +442,7 @@ async fn a_member_with_an_exhausted_volume_fetches_the_kept_files() {
     })
     .await;
     volumes.assert_equal_replicas().await;
-    wait_until("it has room", async || node_status(small).await.disk_used_percent < 90).await;
+    wait_until("it has free space", async || node_status(small).await.disk_used_percent < 90).await;
     transfer_to(small, 3).await;
     assert_eq!(retained(small, "%DLQ%g").await, shared.letters.len() as u64);
     shared.assert_letters_are_usable().await;

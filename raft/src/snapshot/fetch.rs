@@ -109,7 +109,7 @@ pub(crate) async fn fetch(
         if let Ok(Err(error)) =
             tokio::task::spawn_blocking(move || kept.discard_for(staging.manifest(), replaced)).await
         {
-            tracing::warn!(group = %cx.config.group, %error, "failed to delete kept files to make room for a snapshot");
+            tracing::warn!(group = %cx.config.group, %error, "failed to delete kept files to free space for a snapshot");
         }
     }
     clean_if_failed(cx, fetched)?;

@@ -26,7 +26,7 @@ pub(crate) async fn repair(cx: &Context, kept: Option<KeptFiles>) {
     let Some(kept) = kept else { return };
     loop {
         let (mut from, mut failure) = (LogOffset(0), None);
-        while let Some((name, cause)) = kept.next_damaged(from) {
+        while let Some((name, cause)) = kept.next_repair(from) {
             if let Err(responses) = repair_from_peers(cx, &kept, name).await {
                 failure.get_or_insert(format!(
                     "no other member has supplied {name} ({responses}); start one that has it, or delete the topics \

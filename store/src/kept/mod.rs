@@ -95,7 +95,7 @@ struct Table {
     /// The generations that are still to be written.
     pending: BTreeMap<LogOffset, LogIndex>,
     /// Why the pending or else the current file must come from another member.
-    damaged: BTreeMap<LogOffset, StoreError>,
+    repairs: BTreeMap<LogOffset, StoreError>,
     unindexed: BTreeSet<LogOffset>,
     /// The oldest and newest second in each key index that has been opened.
     seconds: BTreeMap<LogOffset, (u32, u32)>,
@@ -125,7 +125,7 @@ impl Table {
         self.obsolete.extend(self.files.remove(&segment).map(|old| (old.name, old.len)));
         self.pending.remove(&segment);
         self.lacks_space &= !self.pending.is_empty();
-        self.damaged.remove(&segment);
+        self.repairs.remove(&segment);
         self.unindexed.remove(&segment);
         self.seconds.remove(&segment);
     }
@@ -175,7 +175,7 @@ impl KeptFiles {
                 Ok(found) => (found != *len)
                     .then(|| StoreError::corrupt(&path, 0, format!("{len} bytes"), found.to_string())),
             };
-            table.damaged.extend(error.map(|error| (name.segment, error)));
+            table.repairs.extend(error.map(|error| (name.segment, error)));
             table.unindexed.extend((!indexed.contains(name)).then_some(name.segment));
         }
         let (table, changed) = (Mutex::new(table), Condvar::new());
@@ -327,7 +327,7 @@ impl KeptFiles {
             let is_wanted = table.wanted(name.segment) == Some(name);
             if table.is_current(name) {
                 if is_wanted {
-                    table.damaged.remove(&name.segment);
+                    table.repairs.remove(&name.segment);
                 }
                 return;
             }

@@ -81,7 +81,7 @@ impl KeptFiles {
     pub fn request_copy(&self, segment: LogOffset, cause: &StoreError) {
         let mut table = self.0.table.lock();
         if let Some(name) = table.wanted(segment)
-            && table.damaged.insert(segment, cause.clone()).is_none()
+            && table.repairs.insert(segment, cause.clone()).is_none()
         {
             tracing::error!(%name, %cause, "a kept file must be fetched from another member");
         }
@@ -89,16 +89,16 @@ impl KeptFiles {
 
     /// Returns whether a segment waits for a file from another member.
     #[must_use]
-    pub fn is_damaged(&self, segment: LogOffset) -> bool {
-        self.0.table.lock().damaged.contains_key(&segment)
+    pub fn needs_repair(&self, segment: LogOffset) -> bool {
+        self.0.table.lock().repairs.contains_key(&segment)
     }
 
     /// Returns the first file from a segment on that must come from another member, and why.
     #[must_use]
-    pub fn next_damaged(&self, from: LogOffset) -> Option<(KeptName, StoreError)> {
+    pub fn next_repair(&self, from: LogOffset) -> Option<(KeptName, StoreError)> {
         let table = self.0.table.lock();
         table
-            .damaged
+            .repairs
             .range(from..)
             .find_map(|(segment, cause)| Some((table.wanted(*segment)?, cause.clone())))
     }
@@ -117,7 +117,7 @@ impl KeptFiles {
         Ok(bytes)
     }
 
-    /// Makes room for the snapshot of a later state: deletes the files of the segments in which that state needs nothing, and with
+    /// Frees space for the snapshot of a later state: deletes the files of the segments in which that state needs nothing, and with
     /// `replaced` also those that it has in a later generation. Until this member has caught up, reading them fails.
     pub fn discard_for(&self, manifest: &Manifest, replaced: bool) -> Result<()> {
         let shipped = manifest.files.iter().filter_map(|file| file.path.strip_prefix(DIR).ok()?.to_str());

@@ -3,6 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use maud::{Markup, Render, html};
+pub(super) use mq_protocol::internal::topic_retention::display as retention;
 use mq_protocol::names::resource_key;
 
 use super::params::{Params, group_url, topic_url};
@@ -46,17 +47,6 @@ pub(super) fn size(bytes: Option<u64>) -> String {
     match units.into_iter().find(|&(shift, _): &(u32, &str)| bytes >> shift > 0) {
         Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),
         None => format!("{bytes} B"),
-    }
-}
-
-/// Formats a topic's retention exactly, as its form reads it.
-pub(super) fn retention(seconds: u64) -> String {
-    match seconds {
-        0 => "default".to_owned(),
-        s if s.is_multiple_of(86_400) => format!("{}d", s / 86_400),
-        s if s.is_multiple_of(3_600) => format!("{}h", s / 3_600),
-        s if s.is_multiple_of(60) => format!("{}m", s / 60),
-        s => format!("{s}s"),
     }
 }
 

@@ -107,15 +107,18 @@ impl MemberMonitor {
     }
 
     /// Purges the applied segments that other members have already purged. A member with an exhausted disk cannot append the entry
-    /// that would free space, and one that has been absent may lack the room for a snapshot.
+    /// that would free space, and one that has been absent may lack the space for a snapshot.
     fn follow_retention_floor(&self, group: &BrokerGroup, status: &GroupStatusView) {
         let others = Vec::from_iter(self.reachable(status));
-        let lacks_room = others.iter().any(|(disk, other)| {
+        let lacks_snapshot_space = others.iter().any(|(disk, other)| {
             other.log_start > status.log_end
                 && disk.used_percent + group.disk.used_percent() >= group.disk.refuse_percent()
         });
         let Ok(open) = group.open() else { return };
-        if !(group.disk.is_exhausted() || lacks_room || open.view.shared().records.kept.lacks_space()) {
+        if !(group.disk.is_exhausted()
+            || lacks_snapshot_space
+            || open.view.shared().records.kept.lacks_space())
+        {
             return;
         }
         let below = safe_start(others.iter().map(|(_, other)| (other.log_start, other.kept_bytes)));

@@ -65,7 +65,7 @@ pub(crate) enum PassError {
     /// Something needs the oldest segment. Holds the cause and its remedy.
     #[error("{0}")]
     Blocked(String),
-    /// The next pass can go on at once.
+    /// The next pass can start immediately.
     #[error("{0}")]
     Unfinished(&'static str),
     #[error("{0}")]
@@ -85,7 +85,7 @@ const UNKNOWN_SUBSCRIPTIONS: &str = "the subscriptions of a broker group that sh
 const NOT_EXPIRED: &str = "the oldest segment has messages younger than retention.file_reserved_s";
 const NOT_DELETED: &str =
     "the files of the previous purge are not deleted yet, and no further segment has expired";
-const NO_ROOM_YET: &str =
+const NO_SPACE_YET: &str =
     "the files of the previous purge are not deleted yet, and needed messages must be copied";
 
 /// One pass of the leader of `term`.
@@ -298,7 +298,7 @@ impl Retention {
     }
 
     /// Returns how many bytes the members may copy before they delete anything.
-    fn room(&self, group: &BrokerGroup) -> u64 {
+    fn copy_budget(&self, group: &BrokerGroup) -> u64 {
         let free =
             [group.disk.free_bytes(), self.members.min_free_bytes(&group.raft.status(), group.disk.size())];
         let free = free.into_iter().flatten().min().unwrap_or(0);
@@ -316,7 +316,7 @@ impl Retention {
                 "the only segment is open, and no disk has reached disk.clean_percent",
             ));
         }
-        // Unless asked to, do not give up messages for a disk that something else has filled.
+        // Unless asked to, do not drop messages for a disk that something else has filled.
         let worthwhile =
             if options.any_hour { SEAL_BYTES_MIN } else { SEAL_BYTES_MIN.max(group.disk.size() / 100) };
         if status.log_end.0.saturating_sub(open.base.0) < worthwhile {

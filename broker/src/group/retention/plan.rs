@@ -100,7 +100,7 @@ impl Layout {
             let is_sparse = 2 * bytes <= extent.bytes && extent.bytes > REWRITE_BYTES_MIN;
             // The bytes are an estimate, so only a change of the counts shows that the next file will differ.
             if shared.retained.read().counts(base).is_some_and(|written| written != counts)
-                && (bytes == 0 || is_sparse || shared.records.kept.is_damaged(base))
+                && (bytes == 0 || is_sparse || shared.records.kept.needs_repair(base))
             {
                 plan.rewrites.push(Step { extent: *extent, needed: bytes, position });
             }
@@ -132,7 +132,7 @@ impl Layout {
             }
             let mut proposal = attempt(count)?;
             if suffices(&proposal) {
-                // Beyond the first batch, as few unconsumed messages as possible are given up.
+                // Beyond the first batch, as few unconsumed messages as possible are dropped.
                 while deletes && too_few > 0 && count - too_few > 1 {
                     let middle = too_few.midpoint(count);
                     match Some(attempt(middle)?).filter(suffices) {
@@ -197,13 +197,13 @@ impl Plan {
         self.rewrites.iter().chain(self.prefix.first()).map(|step| step.needed).min().unwrap_or(0)
     }
 
-    /// Leaves out the steps whose copies exceed `room`, or after the first copy `batch`, and those that need more than `files` new
+    /// Leaves out the steps whose copies exceed `budget`, or after the first copy `batch`, and those that need more than `files` new
     /// files. A later pass takes them.
-    pub(super) fn limit(&mut self, (room, batch): (u64, u64), mut files: usize) {
+    pub(super) fn limit(&mut self, (budget, batch): (u64, u64), mut files: usize) {
         let mut copied = 0;
         let mut fits = |step: &Step| {
-            let fits =
-                step.needed == 0 || copied + step.needed <= if copied == 0 { room } else { room.min(batch) };
+            let fits = step.needed == 0
+                || copied + step.needed <= if copied == 0 { budget } else { budget.min(batch) };
             copied += if fits { step.needed } else { 0 };
             fits
         };

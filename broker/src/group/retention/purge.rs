@@ -6,7 +6,7 @@ use mq_protocol::command;
 use super::holders::{self, Settled};
 use super::policy::{self, PurgeOptions, PurgeReason, RetentionInput};
 use super::{
-    LAGGING_MEMBER, NO_ROOM_YET, NOT_DELETED, NOT_EXPIRED, Pass, PassError, PurgeResult, Retention,
+    LAGGING_MEMBER, NO_SPACE_YET, NOT_DELETED, NOT_EXPIRED, Pass, PassError, PurgeResult, Retention,
     SEAL_BYTES_MIN, UNKNOWN_SUBSCRIPTIONS, relocate,
 };
 use crate::config::{RetentionSection, WhenFull};
@@ -14,7 +14,7 @@ use crate::group::{BrokerGroup, blocking, encode_command};
 use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
 
-/// The segments that the policy gives up, pinned or not.
+/// The segments that the policy would purge, pinned or not.
 struct Selection {
     count: usize,
     reason: PurgeReason,
@@ -99,12 +99,17 @@ impl Retention {
         let mut free = unpinned().await?;
         let is_under_pressure = policy::is_under_pressure(&self.disk, input.used_percent);
         if is_under_pressure && !input.last_purge_done {
-            return if free > 0 { Ok(free) } else { Err(self.waiting_for_deletion(pass.group, NO_ROOM_YET)) };
+            return if free > 0 {
+                Ok(free)
+            } else {
+                Err(self.waiting_for_deletion(pass.group, NO_SPACE_YET))
+            };
         }
-        let (state, rest, room) = (view.clone(), input.segments[free..count].to_vec(), self.room(pass.group));
+        let (state, rest, budget) =
+            (view.clone(), input.segments[free..count].to_vec(), self.copy_budget(pass.group));
         let log_end = (!is_under_pressure).then_some(input.log_end);
         let mut relocated = Ok(true);
-        if let Some(range) = blocking(move || relocate::plan(&state, &rest, log_end, room)).await? {
+        if let Some(range) = blocking(move || relocate::plan(&state, &rest, log_end, budget)).await? {
             relocated = relocate::run(pass, range).await;
             free = unpinned().await?;
         }

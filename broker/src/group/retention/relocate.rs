@@ -17,7 +17,7 @@ use crate::model::BrokerError;
 use crate::state::{RecordPin, SealedSegment, StateView};
 
 /// Percentage of the log that pinned records may keep from being purged before they are relocated, while the disks
-/// have room.
+/// have budget.
 const PINNED_PERCENT: u64 = 20;
 /// Maximum percentage of live bytes. Relocating denser segments frees little and copies records repeatedly.
 const LIVE_PERCENT_MAX: u64 = 50;
@@ -44,13 +44,13 @@ pub(super) fn unpinned(view: &StateView, segments: &[SealedSegment]) -> Result<u
     Ok(free)
 }
 
-/// Returns the range of the oldest `pinned` segments that is worth relocating into `room` bytes. With `log_end`, they must hold
+/// Returns the range of the oldest `pinned` segments that is worth relocating into `budget` bytes. With `log_end`, they must hold
 /// back a large part of the log. Blocks on disk I/O.
 pub(super) fn plan(
     view: &StateView,
     pinned: &[SealedSegment],
     log_end: Option<LogOffset>,
-    room: u64,
+    budget: u64,
 ) -> Result<Option<Range<LogOffset>>, StoreError> {
     let Some((first, last)) = pinned.first().zip(pinned.last()) else { return Ok(None) };
     let pinned_bytes = last.end.0 - first.base.0;
@@ -59,7 +59,7 @@ pub(super) fn plan(
     }
     // If the segments together are too dense, the oldest alone may not be.
     for end in [last.end, first.end] {
-        let limit = room.min((end.0 - first.base.0) * LIVE_PERCENT_MAX / 100);
+        let limit = budget.min((end.0 - first.base.0) * LIVE_PERCENT_MAX / 100);
         if live_bytes(view, first.base..end, limit)? <= limit {
             return Ok(Some(first.base..end));
         }

@@ -4,11 +4,12 @@
 
 use mq_protocol::cluster::TrimAllCommand;
 use mq_protocol::command;
+use mq_store::LogOffset;
 
 use super::plan::{Extent, KEPT_FILES_MAX, Layout, Plan, Proposal};
 use super::policy::{self, PurgeOptions, RetentionInput};
 use super::{
-    LAGGING_MEMBER, NO_ROOM_YET, NOT_DELETED, NOT_EXPIRED, Pass, PassError, PurgeResult, Retention,
+    LAGGING_MEMBER, NO_SPACE_YET, NOT_DELETED, NOT_EXPIRED, Pass, PassError, PurgeResult, Retention,
     UNKNOWN_SUBSCRIPTIONS, holders, time_item, unchanged,
 };
 use crate::config::{RetentionSection, WhenFull};
@@ -46,15 +47,12 @@ impl Retention {
             pass.seal(now.input.due_time).await?;
             (now, is_sealed) = (self.situation(pass)?, true);
         };
-        let (command, knows_subscriptions) = self.trim(pass, &now, &proposal).await?;
-        let mut plan = match command {
+        let (trimmed, knows_subscriptions) = self.trim(pass, &now, &proposal).await?;
+        let mut plan = match trimmed {
             None => proposal.plan,
-            Some(command) => {
+            Some((command, reach)) => {
                 let (layout, _) = self.survey(pass, &now, pass.options, None)?;
-                blocking(move || {
-                    layout.plan(&command, &Trims { reach: layout.trims(&command)?.reach, ..Trims::default() })
-                })
-                .await?
+                blocking(move || layout.plan(&command, &Trims { reach, ..Trims::default() })).await?
             }
         };
         if plan.is_empty() {
@@ -165,13 +163,13 @@ impl Retention {
         Ok(is_only && frees_open || sealed.gain() >= plan.gain() + half)
     }
 
-    /// Proposes the trims, if there are any. Returns the command, and whether the subscriptions of all broker groups are known.
+    /// Proposes the trims, if there are any. Returns the command with its reach, and whether the subscriptions of all broker groups are known.
     async fn trim(
         &self,
         pass: Pass<'_>,
         now: &Situation,
         proposal: &Proposal,
-    ) -> Result<(Option<TrimAllCommand>, bool), PassError> {
+    ) -> Result<(Option<(TrimAllCommand, LogOffset)>, bool), PassError> {
         let ((layout, _), mut command) = (self.survey(pass, now, pass.options, None)?, proposal.command);
         if blocking(move || layout.trims(&command)).await?.queues.is_empty() {
             return Ok((None, true));
@@ -187,7 +185,8 @@ impl Retention {
             return Err(PassError::Kept("the retention settings have just changed"));
         }
         let (layout, _) = self.survey(pass, now, pass.options, None)?;
-        let queues = blocking(move || layout.trims(&command)).await?.queues.len();
+        let trims = blocking(move || layout.trims(&command)).await?;
+        let queues = trims.queues.len();
         if queues > 0 {
             pass.propose(vec![time_item(now.input.due_time), encode_command(command::TRIM_ALL, &command)])
                 .await?;
@@ -198,10 +197,10 @@ impl Retention {
                 "trimmed queues by the retention rules"
             );
         }
-        Ok((Some(command), knows_subscriptions))
+        Ok((Some((command, trims.reach)), knows_subscriptions))
     }
 
-    /// Proposes as much of a plan as the members have room for.
+    /// Proposes as much of a plan as the members' free space allows.
     async fn execute(
         &self,
         pass: Pass<'_>,
@@ -213,26 +212,26 @@ impl Retention {
         let (segment_size, files) = (shared.log.segment_size(), shared.retained.read().kept_segments().len());
         // A file that no member can write is replaced once less of it is needed, so it must not hold back that step.
         let is_stuck = !shared.records.kept.is_complete()
-            && shared.records.kept.next_damaged(Default::default()).is_some();
-        let room = if now.input.last_purge_done { self.room(group) } else { 0 };
+            && shared.records.kept.next_repair(Default::default()).is_some();
+        let budget = if now.input.last_purge_done { self.copy_budget(group) } else { 0 };
         if is_stuck {
             plan.rewrites
                 .iter_mut()
-                .filter(|step| shared.records.kept.is_damaged(step.extent.segment.base))
+                .filter(|step| shared.records.kept.needs_repair(step.extent.segment.base))
                 .for_each(|step| step.needed = 0);
         }
-        plan.limit((room, segment_size.max(COPY_BYTES_MIN)), KEPT_FILES_MAX.saturating_sub(files));
+        plan.limit((budget, segment_size.max(COPY_BYTES_MIN)), KEPT_FILES_MAX.saturating_sub(files));
         if plan.is_empty() {
             return Err(match now.input.last_purge_done {
-                false => self.waiting_for_deletion(group, NO_ROOM_YET),
-                true if least <= room => PassError::Blocked(format!(
+                false => self.waiting_for_deletion(group, NO_SPACE_YET),
+                true if least <= budget => PassError::Blocked(format!(
                     "it has {files} kept files, the limit; run `mqadmin topic list`, and consume or delete what holds old messages"
                 )),
                 true => PassError::Blocked(format!(
                     "{} KiB of needed messages must be copied first, and only {} KiB of the free space may be used for that; free \
                      some space or enlarge the disk",
                     least.div_ceil(1 << 10),
-                    room >> 10
+                    budget >> 10
                 )),
             });
         }

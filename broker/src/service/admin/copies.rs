@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use mq_protocol::MessageType;
 use mq_protocol::cluster::{PlaceTopicRequest, PutTopicRequest};
+use mq_protocol::internal::topic_retention::HOUR_S;
 use mq_protocol::plan::{
     Contents, Inventory, PlanError, READ, Request, Scope, TopicSpec, WRITE, is_derived, plan_topic,
 };
@@ -15,13 +16,12 @@ use mq_protocol::topic_type::{self, takes_fifo};
 use mq_store::Term;
 
 use super::AdminService;
-use super::topics::{listed_topic, settings_command, storable_retention};
+use super::topics::{settings_command, storable_retention};
+use crate::cluster::registration::listed_topic;
 use crate::group::BrokerGroup;
 use crate::model::InvalidRequest::BadRequest;
 use crate::model::{ClientInfo, RequestContext, Result, resource};
 use crate::service::validate;
-
-const HOUR_S: u64 = 3_600;
 
 /// Converts a retention to RocketMQ's unit, rounding up.
 pub(super) fn whole_hours(seconds: u64) -> u64 {

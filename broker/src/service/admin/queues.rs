@@ -13,8 +13,8 @@ use mq_protocol::message::{Record, fill_positions};
 use mq_remoting::compression::Reader;
 use mq_store::{QueueId, QueueOffset, QueueTable, StoreError, Unit};
 
-use super::topics::listed_topic;
 use super::{AdminService, ok};
+use crate::cluster::registration::listed_topic;
 use crate::group::BrokerGroup;
 use crate::group::consume::read::{self, StoredMessage};
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};

@@ -10,7 +10,7 @@ use mq_protocol::cluster::{
     PutTopicRequest, QueueInfo, TopicCommand, TopicInfo, TopicUsage, topic_command,
 };
 use mq_protocol::feature_level::{TOPIC_PLACEMENT, TOPIC_RETENTION};
-use mq_protocol::internal::RETENTION_S_MAX;
+use mq_protocol::internal::topic_retention;
 use mq_protocol::plan::{READ, WRITE, is_derived, stored_permission};
 use mq_protocol::topic_type::{self, MIXED, takes_fifo};
 use mq_store::{QueueId, Term};
@@ -18,7 +18,7 @@ use mq_store::{QueueId, Term};
 use super::cluster_wide::survey_timeout;
 use super::queues::still_exists;
 use super::{AdminService, admin_result, ok};
-use crate::cluster::registration::topic_info;
+use crate::cluster::registration::listed_topic;
 use crate::group::BrokerGroup;
 use crate::model::InvalidRequest::{self, BadRequest};
 use crate::model::{BrokerError, RequestContext, Result, resource};
@@ -183,11 +183,6 @@ impl AdminService {
     }
 }
 
-/// Converts a topic for administrators, without its usage and the offset ranges of its queues.
-pub(super) fn listed_topic(view: &StateView, topic: &Topic) -> TopicInfo {
-    TopicInfo { retention_s: view.topic_retention_s(topic), ..topic_info(topic) }
-}
-
 /// Returns the usage of each topic, or nothing if it cannot be read. The rest of a listing does not need the disk.
 async fn read_usage(group: &str, view: StateView, topics: Vec<Arc<Topic>>) -> Vec<TopicUsage> {
     let error = match tokio::task::spawn_blocking(move || view.usage(&topics)).await {
@@ -255,9 +250,7 @@ pub(super) fn settings_command(request: &PutTopicRequest) -> Result<TopicCommand
         let allowed = format!("1 (NORMAL) to 6 (PRIORITY) or {MIXED} (MIXED)");
         return Err(BadRequest(format!("message type must be {allowed}, got {kind}")));
     }
-    if let Some(seconds) = request.retention_s.filter(|seconds| *seconds > RETENTION_S_MAX) {
-        return Err(BadRequest(format!("retention_s must be 0 to {RETENTION_S_MAX}, got {seconds}")));
-    }
+    topic_retention::check(request.retention_s).map_err(BadRequest)?;
     let action =
         if request.create_only { topic_command::Action::Create } else { topic_command::Action::Upsert };
     Ok(TopicCommand {

@@ -317,12 +317,12 @@ fn any_corrupt_byte_of_a_kept_file_is_an_error_and_never_a_purge() {
         let results = Vec::from_iter(offsets.iter().map(|offset| shared.records.read(*offset)));
         assert!(results.iter().any(|result| result.is_err()), "byte {byte}");
         assert!(results.iter().flatten().all(Option::is_some), "byte {byte}");
-        assert_eq!(kept.next_damaged(LogOffset(0)).map(|(name, _)| name), Some(name));
+        assert_eq!(kept.next_repair(LogOffset(0)).map(|(name, _)| name), Some(name));
         for (bytes, is_valid) in [(kept.chunk(name, 0).unwrap_or_default(), false), (intact.clone(), true)] {
             let mut copy = kept.receive(name).expect("created");
             copy.write(&bytes).expect("written");
             assert_eq!(
-                (copy.finish().is_ok(), kept.is_damaged(name.segment)),
+                (copy.finish().is_ok(), kept.needs_repair(name.segment)),
                 (is_valid, !is_valid),
                 "byte {byte}"
             );

@@ -1,45 +1,30 @@
 //! A topic's retention on the command line and in files. It is in seconds, and 0 selects the broker's settings.
 
 use mq_protocol::internal::RETENTION_S_MAX;
-
-const HOUR_S: u64 = 3_600;
-const DAY_S: u64 = 24 * HOUR_S;
-/// RocketMQ's topic attribute, in hours.
-pub(crate) const RESERVE_TIME: &str = "reserve.time";
+use mq_protocol::internal::topic_retention::{HOUR_S, HOURS_MAX, from_duration, hours};
+pub(crate) use mq_protocol::internal::topic_retention::{RESERVE_TIME, display};
 
 /// Parses a duration or `default`.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
     if text.trim().eq_ignore_ascii_case("default") {
         return Ok(0);
     }
-    let whole = humantime::parse_duration(text.trim()).ok().filter(|time| time.subsec_nanos() == 0);
-    whole.map(|time| time.as_secs()).filter(|seconds| (1..=RETENTION_S_MAX).contains(seconds)).ok_or_else(|| {
+    humantime::parse_duration(text.trim()).ok().and_then(from_duration).ok_or_else(|| {
         let limit = display(RETENTION_S_MAX);
-        format!("expected `default` or a duration in whole seconds from 1s to {limit}, such as 12h, got {text:?}")
-    })
-}
-
-/// Parses the value of [`RESERVE_TIME`]. As in RocketMQ, both -1 and 0 select the broker's settings.
-pub(crate) fn parse_hours(text: &str) -> Result<u64, String> {
-    let hours = if text == "-1" { Some(0) } else { text.parse::<u64>().ok() };
-    let limit = RETENTION_S_MAX / HOUR_S;
-    hours.filter(|hours| *hours <= limit).map(|hours| hours * HOUR_S).ok_or_else(|| {
         format!(
-            "{RESERVE_TIME} must be -1 to {limit} hours, got {:?}",
-            String::from_iter(text.chars().take(40))
+            "expected `default` or a duration in whole seconds from 1s to {limit}, such as 12h, got {text:?}"
         )
     })
 }
 
-/// Formats a retention exactly, as [`parse`] reads it.
-pub(crate) fn display(seconds: u64) -> String {
-    match seconds {
-        0 => "default".to_owned(),
-        s if s.is_multiple_of(DAY_S) => format!("{}d", s / DAY_S),
-        s if s.is_multiple_of(HOUR_S) => format!("{}h", s / HOUR_S),
-        s if s.is_multiple_of(60) => format!("{}m", s / 60),
-        s => format!("{s}s"),
-    }
+/// Parses the value of [`RESERVE_TIME`] into seconds.
+pub(crate) fn parse_hours(text: &str) -> Result<u64, String> {
+    hours(text).map(|hours| hours * HOUR_S).ok_or_else(|| {
+        format!(
+            "{RESERVE_TIME} must be -1 to {HOURS_MAX} hours, got {:?}",
+            String::from_iter(text.chars().take(40))
+        )
+    })
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use mq_protocol::cluster::{DeleteTopicRequest, ListTopicsRequest, PutTopicRequest, TopicInfo};
-use mq_protocol::internal::RETENTION_S_MAX;
+use mq_protocol::internal::{RETENTION_S_MAX, topic_retention};
 use mq_protocol::placement::DEFAULT_QUEUES;
 use mq_protocol::topic_type;
 
@@ -26,14 +26,11 @@ fn parse_retention(text: &str) -> Result<u64> {
     if text.eq_ignore_ascii_case("default") {
         return Ok(0);
     }
-    let whole = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() == 0);
-    whole.map(|time| time.as_secs()).filter(|seconds| (1..=RETENTION_S_MAX).contains(seconds)).ok_or_else(
-        || {
-            let expected =
-                format!("default or a duration in whole seconds from 1s to {}", retention(RETENTION_S_MAX));
-            invalid("retention", &expected, text)
-        },
-    )
+    humantime::parse_duration(text).ok().and_then(topic_retention::from_duration).ok_or_else(|| {
+        let expected =
+            format!("default or a duration in whole seconds from 1s to {}", retention(RETENTION_S_MAX));
+        invalid("retention", &expected, text)
+    })
 }
 
 fn put_request(topic: &Resource) -> PutTopicRequest {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mq_protocol::cluster::DeleteTopicRequest;
-use mq_protocol::internal::RETENTION_S_MAX;
+use mq_protocol::internal::topic_retention::{self, HOURS_MAX, RESERVE_TIME};
 use mq_protocol::names::{self, Problem, TRACE_TOPIC};
 use mq_protocol::topic_type;
 use mq_remoting::{Frame, Rejection};
@@ -19,8 +19,6 @@ use crate::service::data::Topic;
 use crate::service::{TopicSettings, validate};
 
 const MESSAGE_TYPE: &str = "message.type";
-const RESERVE_TIME: &str = "reserve.time";
-const RESERVE_HOURS_MAX: u64 = RETENTION_S_MAX / 3_600;
 const DEFAULT_ATTRIBUTES: [(&str, &str); 3] =
     [("queue.type", "SimpleCQ"), ("cleanup.policy", "DELETE"), ("lite.topic.expiration", "-1")];
 /// RocketMQ's default for a topic in a JSON body.
@@ -85,14 +83,9 @@ fn parse_type(name: &str) -> Result<u32, Rejection> {
     })
 }
 
-/// Parses `reserve.time`. As in RocketMQ, both -1 and 0 select the broker's retention.
 fn parse_hours(text: &str) -> Result<u64, Rejection> {
-    let hours = if text == "-1" { Some(0) } else { text.parse::<u64>().ok() };
-    hours.filter(|hours| *hours <= RESERVE_HOURS_MAX).ok_or_else(|| {
-        Rejection::invalid(format!(
-            "{RESERVE_TIME} must be -1 to {RESERVE_HOURS_MAX} hours, got {:?}",
-            shorten(text)
-        ))
+    topic_retention::hours(text).ok_or_else(|| {
+        Rejection::invalid(format!("{RESERVE_TIME} must be -1 to {HOURS_MAX} hours, got {:?}", shorten(text)))
     })
 }
 

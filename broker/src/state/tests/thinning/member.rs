@@ -142,7 +142,7 @@ impl Member {
             if self.has_failed.load(Ordering::Relaxed) {
                 return Err("the disk has failed".into());
             }
-            assert!(started.elapsed() < mq_timing::DEADLINE, "{:?}", kept.next_damaged(LogOffset(0)));
+            assert!(started.elapsed() < mq_timing::DEADLINE, "{:?}", kept.next_repair(LogOffset(0)));
             std::thread::sleep(Duration::from_micros(200));
         }
         Ok(())

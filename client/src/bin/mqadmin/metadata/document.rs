@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mq_protocol::cluster::{ExponentialPolicy, SubscriptionGroupInfo, TopicInfo};
-use mq_protocol::internal::RETENTION_S_MAX;
+use mq_protocol::internal::topic_retention;
 use mq_protocol::plan::{Inventory, READ, WRITE, placement_of};
 use mq_protocol::topic_type;
 use serde::de::DeserializeOwned;
@@ -109,9 +109,7 @@ impl TopicEntry {
     fn definition(self) -> Result<Topic, String> {
         let kind = message_type(self.r#type.trim())?;
         let retention_s = self.retention_s;
-        if let Some(seconds) = retention_s.filter(|seconds| *seconds > RETENTION_S_MAX) {
-            return Err(format!("retention_s must be 0 to {RETENTION_S_MAX}, got {seconds}"));
-        }
+        topic_retention::check(retention_s)?;
         let copies = by_broker_group(self.copies.into_iter().map(TopicCopy::queues))?;
         let placement = match (topic_type::takes_fifo(kind), self.placement.is_empty()) {
             (true, true) => copies.keys().cloned().collect(),

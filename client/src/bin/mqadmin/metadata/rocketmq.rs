@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use mq_protocol::internal::RETENTION_S_MAX;
+use mq_protocol::internal::topic_retention::HOURS_MAX;
 use mq_protocol::names::{self, Problem};
 use mq_protocol::plan::{READ, WRITE};
 use mq_protocol::v2::MessageType;
@@ -207,8 +208,9 @@ fn reserve_time(value: &Value, notes: &mut Vec<String>) -> Result<u64, String> {
     let text = scalar(value);
     match parse_hours(&text) {
         Err(_) if text.parse::<u64>().is_ok() => {
-            let limit = RETENTION_S_MAX / 3_600;
-            notes.push(format!("{RESERVE_TIME} {text} becomes {limit}: a longer retention is not supported"));
+            notes.push(format!(
+                "{RESERVE_TIME} {text} becomes {HOURS_MAX}: a longer retention is not supported"
+            ));
             Ok(RETENTION_S_MAX)
         }
         result => result,
