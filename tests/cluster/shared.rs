@@ -80,6 +80,18 @@ fn tools_list_thousands_of_groups_and_metrics_sum_those_beyond_their_limit() {
         assert!(lags.len() <= 2 * 11, "{} series", lags.len());
         lags.iter().sum::<usize>() == 3 * GROUPS && metrics.contains("consumer_group=\"%OTHER%\"")
     });
+    for number in 1..=12 {
+        cluster.admin(&format!("topic create --topic unread-{number}")).run();
+        cluster.send(&format!("unread-{number}"), 1..=2);
+    }
+    wait_until("the needed messages are complete", || {
+        let metrics = get(&cluster.address(&cluster.leader(""), "metrics"), "/metrics").expect("a response");
+        let series = metrics.lines().filter(|line| line.starts_with("raftmq_topic_needed_messages{"));
+        let (unread, other) = ("holder=\"no_subscriber\"", "topic=\"%OTHER%\"");
+        let counts = series.clone().filter(|line| line.contains(unread));
+        counts.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum::<usize>() == 2 * 12
+            && series.filter(|line| line.contains(other)).count() > 0
+    });
 }
 
 #[test]

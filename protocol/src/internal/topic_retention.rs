@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::RETENTION_S_MAX;
+use crate::cluster::{PutTopicRequest, TopicInfo};
+use crate::feature_level::TOPIC_RETENTION;
 
 /// The unit of [`RESERVE_TIME`].
 pub const HOUR_S: u64 = 3_600;
@@ -22,6 +24,22 @@ pub fn check(retention_s: Option<u64>) -> Result<(), String> {
         Some(seconds) => Err(format!("retention_s must be 0 to {RETENTION_S_MAX}, got {seconds}")),
         None => Ok(()),
     }
+}
+
+/// Checks a broker group's topics after it has accepted a request with a retention.
+///
+/// # Errors
+///
+/// If it has not stored the retention, because it runs an earlier release.
+pub fn confirm(group: &str, sent: &PutTopicRequest, listed: &[TopicInfo]) -> Result<(), String> {
+    let copy = listed.iter().find(|copy| copy.namespace == sent.namespace && copy.name == sent.name);
+    if copy.is_some_and(|copy| copy.retention_s == 0) {
+        return Err(format!(
+            "broker group {group:?} has applied the other settings, but retention per topic needs feature level \
+             {TOPIC_RETENTION}; upgrade all nodes and run `mqadmin feature-level raise`"
+        ));
+    }
+    Ok(())
 }
 
 /// Converts a duration, if it is a retention in whole seconds.

@@ -8,7 +8,7 @@ use mq_protocol::cluster::{
     AdminResult, ListSubscriptionGroupsRequest, ListTopicsRequest, ListTopicsResponse, PlaceTopicRequest,
     PutSubscriptionGroupRequest, PutTopicRequest,
 };
-use mq_protocol::feature_level::TOPIC_RETENTION;
+use mq_protocol::internal::topic_retention;
 use mq_protocol::names;
 use mq_protocol::plan::{
     self, Contents, Inventory, Name, Request, Scope, Step, TopicSpec, plan_consumer_group, plan_topic,
@@ -150,26 +150,15 @@ impl AdminService {
                 result => result,
             };
             if sets_retention && result.is_ok() {
-                Box::pin(self.confirm_retention(&group, topic, cx.respond_by())).await?;
+                let name = resource(&topic.namespace, &topic.name);
+                let listed =
+                    Box::pin(self.list_topics_in(&group, Some(&name), false, cx.respond_by())).await?;
+                topic_retention::confirm(&group, topic, &listed.topics)
+                    .map_err(|detail| BrokerError::Unsupported { detail })?;
             }
             result
         };
         self.apply_topic(&topic.clone().into(), &Scope::Default, send, cx.respond_by()).await
-    }
-
-    /// Fails if a broker group has accepted a retention without storing it, as those of earlier releases do.
-    async fn confirm_retention(&self, group: &str, sent: &PutTopicRequest, deadline: Instant) -> Result<()> {
-        let topic = resource(&sent.namespace, &sent.name);
-        let listed = self.list_topics_in(group, Some(&topic), false, deadline).await?.topics;
-        let copy = listed.iter().find(|copy| copy.namespace == topic.namespace && copy.name == topic.name);
-        if copy.is_some_and(|copy| copy.retention_s == 0) {
-            let detail = format!(
-                "broker group {group:?} has applied the other settings, but retention per topic needs feature level \
-                 {TOPIC_RETENTION}; upgrade all nodes and run `mqadmin feature-level raise`"
-            );
-            return Err(BrokerError::Unsupported { detail }.into());
-        }
-        Ok(())
     }
 
     /// Like [`Self::change_topic`], for a consumer group.

@@ -226,10 +226,11 @@ async fn reserve_time_sets_the_retention_and_survives_being_written_back() {
 async fn new_copy_takes_the_retention_of_an_existing_one() {
     let (_permit, dir) = (test_permit().await, tempfile::tempdir().expect("a directory"));
     let mut config = cluster(dir.path(), 1).remove(0);
-    let (names, members) = (["a", "b", "c"], config.broker.group[0].members.clone());
+    config.auto_create_topics = true;
+    let (names, members) = (["a", "b", "c", "d"], config.broker.group[0].members.clone());
     config.broker.group =
         names.map(|name| GroupSection { name: name.into(), members: members.clone() }).into();
-    for (group, port) in names.into_iter().zip(free_ports::<3>()) {
+    for (group, port) in names.into_iter().zip(free_ports::<4>()) {
         let listen = format!("127.0.0.1:{port}");
         config.remoting.port.push(PortSection { group: group.into(), listen, advertise: None });
     }
@@ -243,6 +244,8 @@ async fn new_copy_takes_the_retention_of_an_existing_one() {
         admin(&config).put_topic(raw.clone()).await.is_ok_and(|result| result.into_inner().code == OK)
     })
     .await;
+    let mut client = Client::connect(&config.remoting.port[3].listen).await.expect("connects");
+    ok(&mut client, send("t", 0, "creates the fourth copy", &[])).await;
     for group in names {
         assert_eq!(retention_s(&config, group, "t").await, 10_800, "{group}");
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt as _;
-use mq_protocol::cluster::{PlaceTopicRequest, PutTopicRequest};
-use mq_protocol::feature_level::TOPIC_RETENTION;
+use mq_protocol::cluster::PlaceTopicRequest;
+use mq_protocol::internal::topic_retention;
 use mq_protocol::plan::{ATTEMPTS, Inventory, Name, Plan, PlanError, Request, Step};
 
 use super::{Cluster, Gaps, OperationError, Result};
@@ -51,23 +51,11 @@ impl Admin {
         };
         let changed = self.send_topic(request).await?;
         if let Some(topic) = request.topic.as_ref().filter(|topic| topic.retention_s() > 0) {
-            self.confirm_retention(topic).await?;
+            let name = (topic.namespace.clone(), topic.name.clone());
+            let listed = self.list_topics(&topic.group, false, name).await?.topics;
+            topic_retention::confirm(&topic.group, topic, &listed).map_err(AdminError::Invalid)?;
         }
         Ok(changed)
-    }
-
-    /// Fails if a broker group has accepted a retention without storing it, as those of earlier releases do.
-    async fn confirm_retention(&self, sent: &PutTopicRequest) -> Result<(), AdminError> {
-        let name = (sent.namespace.clone(), sent.name.clone());
-        let listed = self.list_topics(&sent.group, false, name).await?.topics;
-        let copy = listed.iter().find(|copy| copy.namespace == sent.namespace && copy.name == sent.name);
-        if copy.is_some_and(|copy| copy.retention_s == 0) {
-            return Err(AdminError::Invalid(format!(
-                "the other settings were applied, but retention per topic needs feature level {TOPIC_RETENTION}; \
-                 upgrade all nodes and run `mqadmin feature-level raise`"
-            )));
-        }
-        Ok(())
     }
 
     /// Uses `PutTopic` where it is sufficient, because the first release has no `PlaceTopic`.
