@@ -24,6 +24,9 @@ use crate::types::log_id;
 const PARTS_QUEUED: usize = 2;
 /// A manifest part that is not yet full is sent after this time, so that the receiver does not time out.
 const PART_INTERVAL: Duration = Duration::from_millis(500);
+/// An empty part is sent at this interval while one large file is read, up to `KEEP_ALIVES_MAX` times.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEP_ALIVES_MAX: u32 = 240;
 
 pub(crate) fn store_status(error: &StoreError) -> Status {
     match error {
@@ -87,14 +90,33 @@ pub(crate) fn manifest(
         head: Some(head(owner.context(), &offer)),
         ..wire::SnapshotPart::default()
     };
-    let owner = owner.clone();
+    let (owner, renewing, number) = (owner.clone(), owner.clone(), offer.number);
     tokio::task::spawn_blocking(move || {
         // An error here means that the receiver is gone.
         if sender.blocking_send(Ok(first)).is_ok() {
             send_parts(&owner, &offer, &sender);
         }
     });
-    tokio_stream::wrappers::ReceiverStream::new(receiver)
+    with_keep_alives(receiver, KEEP_ALIVE_INTERVAL, move || {
+        renewing.context().endpoint.offers.get(number).is_some()
+    })
+}
+
+/// Fills the pauses between parts with empty ones, for as long as `renew` succeeds.
+fn with_keep_alives(
+    parts: mpsc::Receiver<Result<wire::SnapshotPart, Status>>,
+    interval: Duration,
+    renew: impl Fn() -> bool + Send + 'static,
+) -> impl Stream<Item = Result<wire::SnapshotPart, Status>> + Send + 'static {
+    futures::stream::unfold((parts, renew, 0), move |(mut parts, renew, sent)| async move {
+        match tokio::time::timeout(interval, parts.recv()).await {
+            Ok(part) => Some((part?, (parts, renew, 0))),
+            Err(_) if sent < KEEP_ALIVES_MAX && renew() => {
+                Some((Ok(wire::SnapshotPart::default()), (parts, renew, sent + 1)))
+            }
+            Err(_) => None,
+        }
+    })
 }
 
 fn send_parts(
@@ -155,4 +177,21 @@ pub(crate) async fn chunk(
     let bytes = read.await.map_err(stopping_status)?.map_err(|error| store_status(&error))?;
     cx.endpoint.offers.throttle(receiver, bytes.len()).await;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_checksum_keeps_the_receiver_waiting_but_not_for_ever() {
+        let (sender, receiver) = mpsc::channel(1);
+        let mut parts = std::pin::pin!(with_keep_alives(receiver, Duration::from_millis(1), || true));
+        assert!(parts.next().await.is_some_and(|part| part.is_ok_and(|part| !part.complete)));
+        sender.send(Ok(wire::SnapshotPart { complete: true, ..Default::default() })).await.expect("sent");
+        assert!(parts.next().await.is_some_and(|part| part.is_ok_and(|part| part.complete)));
+        assert_eq!(parts.count().await, KEEP_ALIVES_MAX as usize);
+    }
 }
