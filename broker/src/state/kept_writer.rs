@@ -151,8 +151,10 @@ impl Worker {
     /// Indexes the files that need it, and returns the first error. A new file comes first, since checkpoints wait for it.
     fn index_files(&self, has_failed_write: bool) -> Option<StoreError> {
         let (mut from, mut failure) = (LogOffset(0), None);
-        while let Some(segment) =
-            self.kept.next_unindexed(from).filter(|_| has_failed_write || self.kept.is_complete())
+        while let Some(segment) = self
+            .kept
+            .next_unindexed(from)
+            .filter(|_| has_failed_write && !self.kept.lacks_space() || self.kept.is_complete())
         {
             let indexed = self.kept.index(segment, &|offset, item, found| {
                 self.kept.version().ok_or(StoreError::Stopped)?;

@@ -22,11 +22,15 @@ pub fn mqbroker() -> Command {
 pub struct ChildGuard(pub Child);
 
 impl ChildGuard {
-    /// Sends SIGTERM and returns the exit code. Panics if the process does not exit within the speed bound `limit`.
-    pub async fn terminate(&mut self, limit: Duration) -> Option<i32> {
+    pub fn signal(&self, signal: rustix::process::Signal) {
         let pid = i32::try_from(self.0.id()).expect("a pid");
         let pid = rustix::process::Pid::from_raw(pid).expect("not 0");
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("the process is running");
+        rustix::process::kill_process(pid, signal).expect("the process is running");
+    }
+
+    /// Sends SIGTERM and returns the exit code. Panics if the process does not exit within the speed bound `limit`.
+    pub async fn terminate(&mut self, limit: Duration) -> Option<i32> {
+        self.signal(rustix::process::Signal::TERM);
         let (start_time, limit) = (Instant::now(), speed_bound(limit));
         loop {
             if let Some(status) = self.0.try_wait().expect("our child") {

@@ -269,6 +269,9 @@ async fn a_kept_file_that_nobody_has_stops_its_consumer_and_is_reported() {
     let pull = remoting::pull("puller", "side", 0, 0, 0);
     let response = remoting::connect(&configs[0]).await.call(pull).await.expect("a response");
     assert!(response.body.is_empty() && response.remark.contains("kept"), "{response:?}");
+    // A delivery would use up an attempt, and hide the message beyond the end of this test.
+    let (status, messages) = shared.log.client.receive(receive_and_hold("stopped", "side", 0)).await;
+    assert!(status != OK && messages.is_empty(), "{status}");
     OsFileSystem.rename(&saved, &path).expect("moved back");
     shared.assert_side_arrives_in_order().await;
     stop(brokers).await;

@@ -13,6 +13,7 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::v2;
 use mq_timing::{DEADLINE, speed_bound};
+use rustix::process::Signal;
 
 use crate::child_process::{ChildGuard, run_on_a_volume, status, wait_until_formed};
 use crate::delay::{delayed, id, now_ms};
@@ -414,6 +415,42 @@ async fn sends_resume_if_the_needed_messages_are_interleaved() {
 #[ignore = "needs root or user namespaces"]
 async fn sends_resume_if_the_needed_messages_are_a_prefix() {
     sends_resume_on_a_full_volume(|number| number < 850, Duration::from_secs(1_800)).await;
+}
+
+/// As in a pair, only one other member has the kept files. Together they exceed the free space.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
+async fn a_member_replays_many_thinnings_on_a_full_volume() {
+    let volumes = Volumes::start([96; 3], 2).await;
+    let (config, mut shared) = (&volumes.configs[0], Shared::new(&volumes.configs[0]).await);
+    let [(_, leader), (other, _), (absent, volume)] = &volumes.running[..] else { panic!("three members") };
+    transfer_to(config, 1).await;
+    put_group(config, "slow").await;
+    shared.log.client.receive(receive_and_hold("slow", "bulk", 0)).await;
+    let bulk = volumes.fill(&mut shared, |number| number % 5 < 2).await;
+    shared.log.consume("g", "bulk", bulk).await;
+    volumes.assert_equal_replicas().await;
+    absent.signal(Signal::STOP);
+    shared.log.delete_group("slow").await;
+    let end = status(config).await.log_end;
+    while status(config).await.log_start + (2 << 20) < end {
+        let start = status(config).await.log_start;
+        wait_until("cleaning goes on", async || status(config).await.log_start > start).await;
+    }
+    other.signal(Signal::STOP);
+    absent.signal(Signal::CONT);
+    wait_until("it has written every file", async || {
+        let files = |volume| {
+            Vec::from_iter(
+                kept_files(volume).into_iter().map(|(path, _)| path.file_name().map(ToOwned::to_owned)),
+            )
+        };
+        BTreeSet::from_iter(files(volume)) == BTreeSet::from_iter(files(leader))
+    })
+    .await;
+    other.signal(Signal::CONT);
+    volumes.assert_equal_replicas().await;
+    shared.assert_side_arrives_in_order().await;
 }
 
 /// The small member deletes its segments before it has thinned them, and must fetch the kept files.

@@ -134,6 +134,12 @@ impl Recovery {
                 range.end()
             ));
         }
+        if self.missing_segments > 0 {
+            lines.push(format!(
+                "it has no kept file for {} of its deleted segments: the messages that are still needed in those are lost",
+                self.missing_segments
+            ));
+        }
         let others: Vec<_> = self
             .members
             .nodes()

@@ -54,6 +54,8 @@ pub struct Recovery {
     last: EntryId,
     members: Members,
     marker: Option<RecoveryMarker>,
+    /// The segments whose kept files may exist only on other members.
+    missing_segments: u64,
 }
 
 impl Recovery {
@@ -95,7 +97,11 @@ impl Recovery {
             (None, None) => return Err(empty()),
         };
         feature_level::check_supported(feature_level::from_members(&members), LATEST)?;
-        Ok(Self { config: config.clone(), files, log, last, members, marker: state.recovery_marker() })
+        let missing =
+            |store: Arc<mq_store::StateStore>| Some(store.kept_files()?.missing_below(log.physical_start()));
+        let (marker, missing_segments) =
+            (state.recovery_marker(), state.checkpoints().and_then(missing).unwrap_or(0));
+        Ok(Self { config: config.clone(), files, log, last, members, marker, missing_segments })
     }
 
     fn meta(&self) -> GroupMeta {
@@ -109,7 +115,7 @@ impl Recovery {
     /// Fails if the disk does. The recovery can then be repeated.
     pub fn take_over(self, origin: Origin, random: &Random) -> Result<String, StartError> {
         let GroupMeta { group_uuid, store_id, .. } = self.meta();
-        let Self { config, files, log, last, members, marker } = self;
+        let Self { config, files, log, last, members, marker, .. } = self;
         let own = config.me()?;
         let index = last.index.0 + 1 + u64::from(marker.is_some());
         let id = LATER_IDS + index;

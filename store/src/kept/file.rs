@@ -17,12 +17,11 @@
 //! Invariants: items ascend by offset and have no gaps between them. The bytes depend only on the name and the items.
 
 use std::io::IoSlice;
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::{KeptFile, KeptName};
+use super::{KeptFile, KeptName, check_space};
 use crate::checksum::crc32c_append;
 use crate::error::Result;
 use crate::fs::{File, FileSystem};
@@ -38,9 +37,6 @@ const PER_BLOCK: u64 = 255;
 const BLOCK_LEN: u64 = PER_BLOCK * ENTRY_LEN as u64 + 4;
 /// Bytes written and synced at once. A large sync would delay those of the log.
 const WRITE_BYTES: usize = 2 << 20;
-
-/// The space that a file leaves free, which grows with its size.
-const FREE_BYTES: Range<u64> = 256 << 10..32 << 20;
 
 /// The bytes that a kept file adds to the body of each item.
 pub const ITEM_OVERHEAD: u64 = (HEADER_LEN + ENTRY_LEN) as u64;
@@ -110,11 +106,7 @@ impl KeptWriter {
     }
 
     fn flush(&mut self) -> Result<()> {
-        // A write of the log or the state that finds the disk full is fatal.
-        let needed = self.buffer.len() as u64 + FREE_BYTES.start + (self.written / 2).min(FREE_BYTES.end);
-        if self.fs.space(self.file.path()).is_ok_and(|space| space.size > 0 && space.available < needed) {
-            return Err(StoreError::io("write", self.file.path(), std::io::ErrorKind::StorageFull.into()));
-        }
+        check_space(&*self.fs, self.file.path(), self.written, self.buffer.len() as u64)?;
         self.file.write_at(&[IoSlice::new(&self.buffer)], self.written)?;
         self.crc = crc32c_append(self.crc, &self.buffer);
         self.written += self.buffer.len() as u64;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{KeptFile, KeptFiles};
+use super::{KeptFile, KeptFiles, check_space};
 use crate::error::Result;
 use crate::fs::create_dir_durably;
 use crate::index::file::{self, Header, IndexFile};
@@ -40,6 +40,7 @@ impl KeptFiles {
             entries: 0,
         };
         create_dir_durably(&*self.0.fs, &self.0.index_dir)?;
+        check_space(&*self.0.fs, &self.0.index_dir, 0, size_of_val(entries.as_slice()) as u64)?;
         file::write(&*self.0.fs, &self.index_path(name), header, &mut entries.into_iter().map(Ok))?;
         let is_current = self.update(|table| {
             let is_current = table.is_current(name);

@@ -12,6 +12,7 @@
 //! - A checkpoint lists the current files and the floor, and is taken only while no file is pending.
 //! - A file is deleted only once no retained checkpoint lists it, and a segment once all of them have a floor above it.
 //! - A file gets its name only after it has been synced and read back.
+//! - A full disk may lose a segment as soon as its file is written, so a file that is newer than the checkpoints survives a restart.
 //! - An item that the current files should have is never reported as absent.
 
 mod file;
@@ -20,6 +21,7 @@ mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +36,8 @@ use crate::{ItemRead, LogIndex, LogOffset, StoreError};
 
 pub(crate) const DIR: &str = "kept";
 const INDEX_DIR: &str = "kept-index";
+/// The space that a file leaves free, which grows with its size. It begins below the level at which a broker releases its reserve.
+const FREE_BYTES: Range<u64> = 256 << 10..32 << 20;
 
 /// Identifies the content of a kept file on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,6 +103,8 @@ struct Table {
     unindexed: BTreeSet<LogOffset>,
     /// The oldest and newest second in each key index that has been opened.
     seconds: BTreeMap<LogOffset, (u32, u32)>,
+    /// Files of segments above the floor, written before a restart. Replay asks for them again.
+    unlisted: BTreeMap<KeptName, KeptFile>,
     /// Replaced files that are not deleted yet, with their lengths.
     obsolete: BTreeMap<KeptName, u64>,
     /// The lengths of `files` and `obsolete`.
@@ -129,6 +135,12 @@ impl Table {
         self.unindexed.remove(&segment);
         self.seconds.remove(&segment);
     }
+
+    fn make_current(&mut self, file: KeptFile) {
+        self.retire(file.name.segment);
+        self.files.insert(file.name.segment, file);
+        self.unindexed.insert(file.name.segment);
+    }
 }
 
 #[derive(Debug)]
@@ -146,7 +158,7 @@ struct Shared {
 pub struct KeptFiles(Arc<Shared>);
 
 impl KeptFiles {
-    /// Opens the files of the last of `lists`, which belong to the retained checkpoints, and deletes those that none has.
+    /// Opens the files of the last of `lists`, which belong to the retained checkpoints, and deletes older ones that none has.
     /// A file that is missing or has another length needs a repair.
     pub(crate) fn open(
         fs: Arc<dyn FileSystem>,
@@ -165,7 +177,22 @@ impl KeptFiles {
             }
         }
         table.bytes = table.files.values().map(|file| file.len).chain(table.obsolete.values().copied()).sum();
-        remove_others(&*fs, &dir, |name| table.is_current(name) || table.obsolete.contains_key(&name))?;
+        let is_needed = |name| {
+            table.is_current(name) || table.obsolete.contains_key(&name) || name.segment >= table.log_from
+        };
+        let present = remove_others(&*fs, &dir, is_needed)?;
+        for &name in present.iter().filter(|name| name.segment >= table.log_from) {
+            let path = dir.join(name.to_string());
+            match fs.open(&path, OpenMode::Read).and_then(|file| KeptReader::open(file, name)) {
+                Ok(reader) => _ = table.unlisted.insert(name, reader.listed()),
+                Err(error) if error.is_environmental() => return Err(error),
+                Err(_) => remove_path(&*fs, &path)?,
+            }
+        }
+        if !table.unlisted.is_empty() {
+            // The last process may have ended between a rename and its sync.
+            fs.sync_dir(&dir)?;
+        }
         let indexed = remove_others(&*fs, &index_dir, |name| table.is_current(name))?;
         for KeptFile { name, len, .. } in table.files.values() {
             let path = dir.join(name.to_string());
@@ -198,7 +225,13 @@ impl KeptFiles {
     pub fn thin(&self, floor: KeptFloor, generation: LogIndex, write: &[LogOffset], remove: &[LogOffset]) {
         self.update(|table| {
             (table.floor, table.log_from) = (Some(floor), floor.0);
-            table.pending.extend(write.iter().map(|segment| (*segment, generation)));
+            for &segment in write {
+                table.pending.insert(segment, generation);
+                if let Some(file) = table.unlisted.remove(&KeptName { segment, generation }) {
+                    table.bytes += file.len;
+                    table.make_current(file);
+                }
+            }
             remove.iter().for_each(|segment| table.retire(*segment));
         });
     }
@@ -207,6 +240,14 @@ impl KeptFiles {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.0.table.lock().pending.is_empty()
+    }
+
+    /// Returns the offset below which every thinned segment that needs a file has one.
+    #[must_use]
+    pub fn written_below(&self) -> LogOffset {
+        let table = self.0.table.lock();
+        let unwritten = table.pending.keys().find(|segment| !table.files.contains_key(segment));
+        unwritten.copied().or(table.floor.map(|(offset, _)| offset)).unwrap_or_default()
     }
 
     /// Returns whether this generation is still to be written.
@@ -282,11 +323,15 @@ impl KeptFiles {
         fill: impl FnOnce(&mut KeptWriter) -> Result<()>,
         check: impl FnOnce(&KeptReader) -> Result<()>,
     ) -> Result<()> {
-        let file = self.create(name, "tmp")?;
-        let mut writer = KeptWriter::new(Arc::clone(&self.0.fs), Arc::clone(&file), name);
-        let filled = fill(&mut writer).and_then(|()| writer.finish());
-        let result = self.commit(&file, name, check, filled);
-        self.0.table.lock().lacks_space |= result.as_ref().is_err_and(StoreError::is_no_space);
+        let result = self.create(name, "tmp").and_then(|file| {
+            let mut writer = KeptWriter::new(Arc::clone(&self.0.fs), Arc::clone(&file), name);
+            let filled = fill(&mut writer).and_then(|()| writer.finish());
+            self.commit(&file, name, check, filled)
+        });
+        if result.as_ref().is_err_and(StoreError::is_no_space) {
+            let mut table = self.0.table.lock();
+            table.lacks_space |= table.pending.contains_key(&name.segment);
+        }
         result
     }
 
@@ -333,9 +378,7 @@ impl KeptFiles {
             }
             table.bytes += listed.len - table.obsolete.remove(&name).unwrap_or(0).min(listed.len);
             if is_wanted {
-                table.retire(name.segment);
-                table.files.insert(name.segment, listed);
-                table.unindexed.insert(name.segment);
+                table.make_current(listed);
             } else {
                 table.obsolete.insert(name, listed.len);
             }
@@ -384,6 +427,16 @@ impl KeptFiles {
     pub fn close(&self) {
         self.update(|table| table.closed = true);
     }
+}
+
+/// Fails unless the disk has space to spare after `bytes` more are added to a file that has `written`. A write of the log or the state
+/// that finds it full is fatal.
+fn check_space(fs: &dyn FileSystem, path: &Path, written: u64, bytes: u64) -> Result<()> {
+    let needed = bytes + FREE_BYTES.start + (written / 2).min(FREE_BYTES.end);
+    if fs.space(path).is_ok_and(|space| space.size > 0 && space.available < needed) {
+        return Err(StoreError::io("write", path, std::io::ErrorKind::StorageFull.into()));
+    }
+    Ok(())
 }
 
 /// Deletes everything in `dir`, if that exists, except the files to `keep`. Returns those.

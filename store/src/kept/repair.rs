@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{DIR, KeptFile, KeptFiles, KeptName};
+use super::{DIR, KeptFile, KeptFiles, KeptName, check_space};
 use crate::error::Result;
 use crate::fs::{File, OpenMode};
 use crate::snapshot::Manifest;
@@ -37,6 +37,7 @@ impl KeptCopy {
         if len > limit {
             return Err(StoreError::limit("length of a kept file", len, limit));
         }
+        check_space(&*self.kept.0.fs, self.file.path(), self.len, bytes.len() as u64)?;
         self.file.write_at(&[IoSlice::new(bytes)], self.len)?;
         self.len = len;
         Ok(())
@@ -91,6 +92,29 @@ impl KeptFiles {
     #[must_use]
     pub fn needs_repair(&self, segment: LogOffset) -> bool {
         self.0.table.lock().repairs.contains_key(&segment)
+    }
+
+    /// Returns whether any segment waits for a file from another member.
+    #[must_use]
+    pub fn has_repairs(&self) -> bool {
+        !self.0.table.lock().repairs.is_empty()
+    }
+
+    /// Returns whether a segment's file is pending, and this member cannot write it.
+    #[must_use]
+    pub fn is_stuck(&self, segment: LogOffset) -> bool {
+        let table = self.0.table.lock();
+        table.pending.contains_key(&segment) && (table.lacks_space || table.repairs.contains_key(&segment))
+    }
+
+    /// Returns how many segments below the start of the log may have needed items that only another member has. Meant for a group
+    /// that has not replayed its log yet.
+    #[must_use]
+    pub fn missing_below(&self, log_start: LogOffset) -> u64 {
+        let table = self.0.table.lock();
+        let deleted_early = log_start.0.saturating_sub(table.log_from.0) / self.0.segment_size;
+        let copied = table.unlisted.keys().map(|name| name.segment).filter(|segment| *segment < log_start);
+        (deleted_early + table.repairs.len() as u64).saturating_sub(BTreeSet::from_iter(copied).len() as u64)
     }
 
     /// Returns the first file from a segment on that must come from another member, and why.

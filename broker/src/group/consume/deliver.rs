@@ -56,7 +56,9 @@ impl ConsumeService {
         mut guard: ReservationGuard,
     ) -> Result<Vec<Delivery>, BrokerError> {
         // Without a filter, propose before reading records: proposals that overtake each other are rejected.
-        let unread = request.filter.is_all().then(|| locations(&guard.queues));
+        // While a kept file is unreadable, that would use up the attempts of its messages.
+        let proposes_first = request.filter.is_all() && !self.view.shared().records.kept.has_repairs();
+        let unread = proposes_first.then(|| locations(&guard.queues));
         let mut loaded = match unread {
             Some(_) => Vec::new(),
             None => self.load_and_filter(request, &mut guard).await?,

@@ -106,8 +106,9 @@ impl MemberMonitor {
         reports.filter(|(_, progress)| progress.is_peer)
     }
 
-    /// Purges the applied segments that other members have already purged. A member with an exhausted disk cannot append the entry
-    /// that would free space, and one that has been absent may lack the space for a snapshot.
+    /// Purges the applied segments that other members have already purged, or whose kept files this one has. A member with an
+    /// exhausted disk cannot append the entry that would free space, one that has been absent may lack the space for a snapshot, and
+    /// one that replays many thinnings takes no checkpoint between them.
     fn follow_retention_floor(&self, group: &BrokerGroup, status: &GroupStatusView) {
         let others = Vec::from_iter(self.reachable(status));
         let lacks_snapshot_space = others.iter().any(|(disk, other)| {
@@ -121,7 +122,8 @@ impl MemberMonitor {
         {
             return;
         }
-        let below = safe_start(others.iter().map(|(_, other)| (other.log_start, other.kept_bytes)));
+        let below = safe_start(others.iter().map(|(_, other)| (other.log_start, other.kept_bytes)))
+            .max(open.view.shared().records.kept.written_below());
         let (sealed, floor) = (open.view.sealed_segments(), open.view.floor());
         match sealed.iter().rfind(|segment| segment.end <= below) {
             Some(last) => group.raft.retention_floor().raise(last.last, last.end),
@@ -154,16 +156,14 @@ impl MemberMonitor {
         peers(status).filter_map(|member| Some(self.fresh_report(member)?.used_percent)).max().unwrap_or(0)
     }
 
-    /// Returns the least free space among the other members that accept entries. A member that does not report it is
-    /// taken to have a disk of `size` bytes.
-    pub(crate) fn min_free_bytes(&self, status: &GroupStatusView, size: u64) -> Option<u64> {
-        let reports =
-            peers(status).filter_map(|member| self.fresh_report(member)).filter(|report| !report.exhausted);
-        reports
-            .map(|report| {
-                report.free_bytes.unwrap_or(size / 100 * 100_u64.saturating_sub(report.used_percent))
-            })
-            .min()
+    /// Returns the least free space among the other members that accept entries, once they have `kept_bytes` too. A member that does
+    /// not report it is taken to have a disk of `size` bytes.
+    pub(crate) fn min_free_bytes(&self, status: &GroupStatusView, size: u64, kept_bytes: u64) -> Option<u64> {
+        let free = |(report, progress): (DiskReport, MemberProgress)| {
+            let free = report.free_bytes.unwrap_or(size / 100 * 100_u64.saturating_sub(report.used_percent));
+            free.saturating_sub(kept_bytes.saturating_sub(progress.kept_bytes))
+        };
+        self.reachable(status).filter(|(report, _)| !report.exhausted).map(free).min()
     }
 
     /// Returns how many voters that are not full are missing for a quorum. An unreachable voter counts as not

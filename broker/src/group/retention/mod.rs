@@ -298,9 +298,9 @@ impl Retention {
     }
 
     /// Returns how many bytes the members may copy before they delete anything.
-    fn copy_budget(&self, group: &BrokerGroup) -> u64 {
-        let free =
-            [group.disk.free_bytes(), self.members.min_free_bytes(&group.raft.status(), group.disk.size())];
+    fn copy_budget(&self, group: &BrokerGroup, view: &StateView) -> u64 {
+        let others = self.members.min_free_bytes(&group.raft.status(), group.disk.size(), view.kept_bytes());
+        let free = [group.disk.free_bytes(), others];
         let free = free.into_iter().flatten().min().unwrap_or(0);
         // With less than the reserve, it has been released.
         free.checked_sub(self.disk.headroom_bytes).unwrap_or(free) / 2 / self.groups

@@ -46,7 +46,7 @@ pub(super) struct Layout {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub extent: Extent,
-    /// The bytes to copy.
+    /// The bytes to copy, as far as they count against the budget.
     pub needed: u64,
     /// For a kept file, the bytes of the earlier ones.
     position: u64,
@@ -67,6 +67,7 @@ pub(super) struct Plan {
 #[derive(Debug)]
 pub(super) struct Proposal {
     pub command: TrimAllCommand,
+    pub trims: Trims,
     pub plan: Plan,
 }
 
@@ -98,11 +99,14 @@ impl Layout {
         for extent in &self.extents[..self.kept] {
             let (Needed { counts, bytes, .. }, base) = (needed(extent), extent.segment.base);
             let is_sparse = 2 * bytes <= extent.bytes && extent.bytes > REWRITE_BYTES_MIN;
+            let is_stuck = shared.records.kept.is_stuck(base);
             // The bytes are an estimate, so only a change of the counts shows that the next file will differ.
             if shared.retained.read().counts(base).is_some_and(|written| written != counts)
-                && (bytes == 0 || is_sparse || shared.records.kept.needs_repair(base))
+                && (bytes == 0 || is_sparse || is_stuck || shared.records.kept.needs_repair(base))
             {
-                plan.rewrites.push(Step { extent: *extent, needed: bytes, position });
+                // A file that cannot be written leaves no budget for copies, and only a later generation replaces it.
+                let needed = if is_stuck { 0 } else { bytes };
+                plan.rewrites.push(Step { extent: *extent, needed, position });
             }
             position += extent.bytes;
         }
@@ -157,7 +161,8 @@ impl Layout {
     ) -> Result<Proposal, StoreError> {
         let bound = if deletes { &mut command.all_below } else { &mut command.settled_below };
         *bound = below.unwrap_or_default().0.max(*bound);
-        Ok(Proposal { plan: self.plan(&command, &self.trims(&command)?)?, command })
+        let trims = self.trims(&command)?;
+        Ok(Proposal { plan: self.plan(&command, &trims)?, command, trims })
     }
 }
 

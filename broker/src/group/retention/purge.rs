@@ -106,7 +106,7 @@ impl Retention {
             };
         }
         let (state, rest, budget) =
-            (view.clone(), input.segments[free..count].to_vec(), self.copy_budget(pass.group));
+            (view.clone(), input.segments[free..count].to_vec(), self.copy_budget(pass.group, view));
         let log_end = (!is_under_pressure).then_some(input.log_end);
         let mut relocated = Ok(true);
         if let Some(range) = blocking(move || relocate::plan(&state, &rest, log_end, budget)).await? {

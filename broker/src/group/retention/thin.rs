@@ -4,7 +4,6 @@
 
 use mq_protocol::cluster::TrimAllCommand;
 use mq_protocol::command;
-use mq_store::LogOffset;
 
 use super::plan::{Extent, KEPT_FILES_MAX, Layout, Plan, Proposal};
 use super::policy::{self, PurgeOptions, RetentionInput};
@@ -47,14 +46,7 @@ impl Retention {
             pass.seal(now.input.due_time).await?;
             (now, is_sealed) = (self.situation(pass)?, true);
         };
-        let (trimmed, knows_subscriptions) = self.trim(pass, &now, &proposal).await?;
-        let mut plan = match trimmed {
-            None => proposal.plan,
-            Some((command, reach)) => {
-                let (layout, _) = self.survey(pass, &now, pass.options, None)?;
-                blocking(move || layout.plan(&command, &Trims { reach, ..Trims::default() })).await?
-            }
-        };
+        let (mut plan, knows_subscriptions) = self.trim(pass, &now, proposal).await?;
         if plan.is_empty() {
             return Err(self.why_idle(pass, &now, &plan, knows_subscriptions).await?);
         }
@@ -69,7 +61,10 @@ impl Retention {
     fn situation(&self, Pass { group, .. }: Pass<'_>) -> Result<Situation, BrokerError> {
         let (view, used) = (&group.open()?.view, Self::settings_of(group)?);
         let input = self.input(group, &used, view, view.sealed_segments());
-        let is_urgent = policy::is_under_pressure(&self.disk, input.used_percent) && input.last_purge_done;
+        // A trim of settled entries may shrink a file that does not fit.
+        let must_shrink = used.when_full != WhenFull::Delete && view.shared().records.kept.lacks_space();
+        let is_urgent = policy::is_under_pressure(&self.disk, input.used_percent)
+            && (input.last_purge_done || must_shrink);
         Ok(Situation {
             used,
             dead_letter_reserved_s: group.settings().dead_letter_reserved_s,
@@ -133,10 +128,12 @@ impl Retention {
         let ((layout, rules), is_urgent, deletes) =
             (self.survey(pass, now, options, None)?, now.is_urgent, now.deletes());
         blocking(move || match is_urgent {
-            true => layout.relieve(rules, deletes).map(|found| match found.plan.is_empty() {
-                true => Proposal { command: rules, ..found },
-                false => found,
-            }),
+            true => match layout.relieve(rules, deletes)? {
+                Proposal { command, plan, .. } if plan.is_empty() && command != rules => {
+                    Ok(Proposal { command: rules, trims: layout.trims(&rules)?, plan })
+                }
+                found => Ok(found),
+            },
             false => layout.relieve_below(rules, deletes, None),
         })
         .await
@@ -163,29 +160,28 @@ impl Retention {
         Ok(is_only && frees_open || sealed.gain() >= plan.gain() + half)
     }
 
-    /// Proposes the trims, if there are any. Returns the command with its reach, and whether the subscriptions of all broker groups are known.
+    /// Proposes the trims, if there are any. Returns what is then worth thinning, and whether the subscriptions of all broker groups
+    /// are known.
     async fn trim(
         &self,
         pass: Pass<'_>,
         now: &Situation,
-        proposal: &Proposal,
-    ) -> Result<(Option<(TrimAllCommand, LogOffset)>, bool), PassError> {
-        let ((layout, _), mut command) = (self.survey(pass, now, pass.options, None)?, proposal.command);
-        if blocking(move || layout.trims(&command)).await?.queues.is_empty() {
-            return Ok((None, true));
+        Proposal { mut command, mut trims, plan }: Proposal,
+    ) -> Result<(Plan, bool), PassError> {
+        if trims.queues.is_empty() {
+            return Ok((plan, true));
         }
         // A subscription that only another broker group has recorded protects messages too, or must count their loss.
         let knows_subscriptions =
             self.subscriptions.synchronize(pass.group, pass.term, pass.deadline()).await;
-        if !knows_subscriptions {
-            command.settled_below = 0;
+        if !knows_subscriptions && std::mem::take(&mut command.settled_below) > 0 {
+            let (layout, _) = self.survey(pass, now, pass.options, None)?;
+            trims = blocking(move || layout.trims(&command)).await?;
         }
         let later = self.situation(pass)?;
         if (&later.used, later.dead_letter_reserved_s) != (&now.used, now.dead_letter_reserved_s) {
             return Err(PassError::Kept("the retention settings have just changed"));
         }
-        let (layout, _) = self.survey(pass, now, pass.options, None)?;
-        let trims = blocking(move || layout.trims(&command)).await?;
         let queues = trims.queues.len();
         if queues > 0 {
             pass.propose(vec![time_item(now.input.due_time), encode_command(command::TRIM_ALL, &command)])
@@ -197,7 +193,9 @@ impl Retention {
                 "trimmed queues by the retention rules"
             );
         }
-        Ok((Some((command, trims.reach)), knows_subscriptions))
+        let (layout, _) = self.survey(pass, now, pass.options, None)?;
+        let applied = Trims { reach: trims.reach, ..Trims::default() };
+        Ok((blocking(move || layout.plan(&command, &applied)).await?, knows_subscriptions))
     }
 
     /// Proposes as much of a plan as the members' free space allows.
@@ -210,16 +208,7 @@ impl Retention {
         let (group, view, least) = (pass.group, &pass.group.open()?.view, plan.smallest_copy());
         let shared = view.shared();
         let (segment_size, files) = (shared.log.segment_size(), shared.retained.read().kept_segments().len());
-        // A file that no member can write is replaced once less of it is needed, so it must not hold back that step.
-        let is_stuck = !shared.records.kept.is_complete()
-            && shared.records.kept.next_repair(Default::default()).is_some();
-        let budget = if now.input.last_purge_done { self.copy_budget(group) } else { 0 };
-        if is_stuck {
-            plan.rewrites
-                .iter_mut()
-                .filter(|step| shared.records.kept.needs_repair(step.extent.segment.base))
-                .for_each(|step| step.needed = 0);
-        }
+        let budget = if now.input.last_purge_done { self.copy_budget(group, view) } else { 0 };
         plan.limit((budget, segment_size.max(COPY_BYTES_MIN)), KEPT_FILES_MAX.saturating_sub(files));
         if plan.is_empty() {
             return Err(match now.input.last_purge_done {

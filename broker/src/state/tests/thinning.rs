@@ -11,14 +11,15 @@ use mq_protocol::cluster::{
 };
 use mq_protocol::feature_level;
 use mq_protocol::message::Relocation;
-use mq_store::FileSystem;
 use mq_store::fs::{CrashingFs, Failure, Interceptor};
 use mq_store::kept::KeptFile;
+use mq_store::{Backend, FileSystem, StateStore};
 
 use self::member::{DIR, Member, Result, SEGMENT};
 use super::pointers::{delayed, pointer, time};
 use super::*;
 use crate::group::consume::read::{read_at, read_one};
+use crate::state::keys::FAMILIES;
 use crate::state::pointers::PointerTarget;
 
 /// The queues of topic 1: one is consumed, and the consumer of the other has stopped.
@@ -246,6 +247,71 @@ fn a_power_cut_at_any_file_operation_of_an_install_loses_nothing() {
             return assert!(!again.concat().contains("kept/"), "equal files are reused: {again:?}");
         }
     }
+}
+
+#[test]
+fn a_kept_file_leaves_the_last_free_space_to_the_log() {
+    let (reference, _) = Reference::new();
+    let mut member = Member::open(reference.disk.fork()).expect("opens");
+    member.fs.set_capacity(1 << 30, 0);
+    let used = member.fs.space(DIR.as_ref()).expect("measured").used;
+    // All three files would fit.
+    member.fs.set_capacity(used + 8 * SEGMENT, 0);
+    member.frame(&[trim_settled(SEGMENTS), member.thin_all()], false).expect("applied");
+    let (kept, started) = (member.kept(), std::time::Instant::now());
+    while !kept.lacks_space() {
+        assert!(!kept.is_complete() && started.elapsed() < mq_timing::DEADLINE);
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    }
+    member.frame(&[time(0)], false).expect("the log has space");
+    assert_eq!((member.files(), member.needed(FIRST_RUN)), (Vec::new(), reference.needed));
+}
+
+#[test]
+fn a_written_file_replaces_its_segment_even_before_a_checkpoint_lists_it() {
+    let (reference, _) = Reference::new();
+    let mut member = Member::open(reference.disk.fork()).expect("opens");
+    assert_eq!(member.kept().written_below(), LogOffset(0));
+    member.frame(&[trim_settled(SEGMENTS), member.thin_all()], false).expect("applied");
+    member.await_files().expect("written");
+    member.purge_early(member.kept().written_below()).expect("deleted");
+    let log_start = member.log.physical_start();
+    assert!(log_start.0 >= (SEGMENTS - 1) * SEGMENT, "{log_start}");
+    for seed in 0..8 {
+        reference.assert_completes(member.fs.fork().power_cut(seed), &format!("power cut {seed}"));
+    }
+    let missing = |disk: CrashingFs| {
+        let store =
+            StateStore::open(Arc::new(disk), &Path::new(DIR).join("state"), FAMILIES, Backend::Memory);
+        store
+            .and_then(|store| store.open_kept_files(DIR.as_ref(), SEGMENT))
+            .expect("opens")
+            .missing_below(log_start)
+    };
+    assert_eq!(missing(member.fs.fork()), 0);
+    member
+        .fs
+        .remove_file(&Path::new(DIR).join("kept").join(member.files()[0].name.to_string()))
+        .expect("deleted");
+    assert_eq!(missing(member.fs.fork()), 1, "a forced recovery reports it");
+}
+
+#[test]
+fn replaced_generations_make_room_for_a_snapshot() {
+    let (reference, source) = Reference::new();
+    let mut behind = Member::open(reference.disk.fork()).expect("opens");
+    behind.frame(&[trim_settled(SEGMENTS), behind.thin_all()], false).expect("applied");
+    behind.settle().expect("checkpoints");
+    let files_after = |member: &Member, replaced| {
+        member.kept().discard_for(&source.manifest().expect("a manifest"), replaced).expect("deleted");
+        member.fs.read_dir(&Path::new(DIR).join("kept")).expect("listed").len() as u64
+    };
+    assert_eq!(files_after(&source, true), SEGMENTS, "the snapshot reuses them");
+    assert_eq!(files_after(&behind, false), SEGMENTS, "in a pair, they may be the second copy");
+    assert_eq!(files_after(&behind, true), 0);
+    let disk = behind.fs.fork();
+    source.send_snapshot(&disk).expect("installed");
+    reference.assert_completes(disk, "after the install");
 }
 
 #[test]

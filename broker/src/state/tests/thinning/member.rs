@@ -162,6 +162,12 @@ impl Member {
         Ok(self.log.drop_below(offset)?)
     }
 
+    /// Deletes the segments below an offset without waiting for checkpoints, as a member with a full disk does.
+    pub(super) fn purge_early(&self, below: LogOffset) -> Result {
+        self.retention.raise(self.view.floor().index, below);
+        self.purge()
+    }
+
     /// Takes a checkpoint, unless a kept file is pending.
     pub(super) fn checkpoint(&mut self) -> Result {
         self.apply.stop()?;
@@ -176,12 +182,18 @@ impl Member {
         self.checkpoint()
     }
 
-    /// Installs this member's newest checkpoint on another disk. Returns the paths that were fetched.
-    pub(super) fn send_snapshot(&self, to: &CrashingFs) -> Result<Vec<String>> {
+    /// Returns the manifest of the newest checkpoint.
+    pub(super) fn manifest(&self) -> Result<Manifest> {
         let pin = self.apply.checkpoints().and_then(|store| store.pin()).expect("a checkpoint");
         let mut manifest = Manifest::for_checkpoint(&self.log, &pin)?;
         manifest.files = shipped_files(&self.fs, DIR.as_ref(), &pin).collect::<mq_store::Result<_>>()?;
         manifest.check(SEGMENT)?;
+        Ok(manifest)
+    }
+
+    /// Installs this member's newest checkpoint on another disk. Returns the paths that were fetched.
+    pub(super) fn send_snapshot(&self, to: &CrashingFs) -> Result<Vec<String>> {
+        let manifest = self.manifest()?;
         let (files, log) = open_log(to)?;
         log.stop();
         let (staging, mut fetched) =
