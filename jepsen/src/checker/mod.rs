@@ -19,7 +19,7 @@ pub mod pending;
 pub mod queue;
 mod received;
 pub mod responses;
-mod retain;
+pub(crate) mod retain;
 mod scanned;
 pub mod script;
 mod topic;

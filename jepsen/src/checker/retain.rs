@@ -7,12 +7,14 @@
 //! | `divergence` | all members end with the same min offsets and skipped counts |
 //! | `skipped-count` | a consumer group's skipped count is the number of messages deleted before their ack |
 //! | `lost` | a consumer group that drains gets every message that is kept |
+//!
+//! The workload's cases for kept files check responses as they arrive. Each must reach its end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::clock::Skews;
 use super::high_water::HighWater;
-use super::{Anomaly, Checker, Delivered, Findings, coverage, deliveries, queue, scanned};
+use super::{Anomaly, Checker, Delivered, Findings, coverage, deliveries, queue, scanned, script};
 use crate::history::record::Payload;
 use crate::history::topics::{Kept, TopicOp};
 use crate::history::{History, Operation, Outcome, queues};
@@ -21,6 +23,9 @@ use crate::history::{History, Operation, Outcome, queues};
 const SLACK_NS: u64 = 100_000_000;
 /// Minimum number of successful acks.
 const ACKS: usize = 10;
+/// Prefixes of the phases in which a case for kept files is planned, and in which it first passes or finds an anomaly.
+pub(crate) const CASE_PLANNED: &str = "planned case ";
+pub(crate) const CASE_ENDED: &str = "ended case ";
 
 pub(super) const CHECKER: Checker = Checker::new("retain", &["send", "pull", "bounds"], check);
 
@@ -78,7 +83,20 @@ fn check(history: &History, operations: &[Operation]) -> Findings {
         anomalies.extend(undelivered(&mins, &sends, &deliveries));
     }
     cover(history, &kept, &acks, &mut findings);
+    cover_kept_files(history, &mut findings);
     findings
+}
+
+/// Requires that every planned case has read its messages after the deletion of their segments.
+fn cover_kept_files(history: &History, findings: &mut Findings) {
+    let [planned, ended] = [CASE_PLANNED, CASE_ENDED].map(|prefix| {
+        BTreeSet::from_iter(script::phases_with(&history.records, prefix).map(|(case, _)| case))
+    });
+    if planned.is_empty() {
+        findings.notes.push("no topic could have its own retention, so kept files were not checked".into());
+    }
+    let unread = planned.difference(&ended);
+    findings.shortfalls.extend(unread.map(|case| format!("case {case} has not read its kept messages")));
 }
 
 fn min_offsets(operations: &[Operation]) -> Vec<MinOffset<'_>> {

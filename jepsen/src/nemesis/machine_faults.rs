@@ -231,7 +231,7 @@ impl Nemesis {
     }
 
     /// Flips a bit of a stopped member and returns its location. Falls back to the log and then the vote: a
-    /// name server or witness has no queues, and a log is empty after a snapshot.
+    /// name server or witness has no queues, and a log is empty after a snapshot. It also corrupts every kept file.
     pub(super) fn flip_bit(
         &self,
         node: &str,
@@ -240,9 +240,11 @@ impl Nemesis {
         random: &mut ChaCha8Rng,
     ) -> anyhow::Result<String> {
         let dir = self.cluster.data(node).join(group);
+        let kept = rot::flip_kept_files(&dir, random)?;
         rot::flip(&dir, part, random)
             .or_else(|_| rot::flip(&dir, Part::OldLog, random))
             .or_else(|_| rot::flip(&dir, Part::Vote, random))
+            .map(|location| if kept > 0 { format!("{location}, and {kept} kept files") } else { location })
             .with_context(|| format!("{part:?} of {node}"))
     }
 }

@@ -125,7 +125,7 @@ async fn start_cluster(settings: &Settings, extras: &Extras) -> anyhow::Result<C
     // The first release has no remoting ports.
     let mut workloads = [&settings.workload].into_iter().chain(&extras.workloads);
     let uses_ports = extras.protocol != Protocol::Grpc
-        || workloads.any(|workload| matches!(workload.name, "contract" | "stream"));
+        || workloads.any(|workload| matches!(workload.name, "contract" | "retain" | "stream"));
     cluster.wire = Some(Arc::new(Wire {
         protocol: extras.protocol,
         clients: cluster.clients.iter().map(|(_, address)| address.clone()).collect(),

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -55,9 +55,24 @@ impl std::str::FromStr for Part {
 /// It spares the first header of a log segment, because a member can need an operator if that header is corrupt in
 /// its last segment. A member repairs other corruption of its log by itself.
 pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<String> {
+    flip_first(candidates(group, part)?, part, random)?
+        .with_context(|| format!("{} has too little data to corrupt its {part:?}", group.display()))
+}
+
+/// Flips one bit near the middle of every kept file, and returns their number.
+pub(crate) fn flip_kept_files(group: &Path, random: &mut ChaCha8Rng) -> anyhow::Result<usize> {
+    let mut count = 0;
+    for path in files(&group.join("kept")).unwrap_or_default() {
+        count += usize::from(flip_first(vec![path], Part::State, random)?.is_some());
+    }
+    Ok(count)
+}
+
+/// Corrupts the first of `paths` that has enough data, as a file of `part`.
+fn flip_first(paths: Vec<PathBuf>, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result<Option<String>> {
     let spared =
         if matches!(part, Part::OldLog | Part::NewLog | Part::LogTail) { FRAME_HEADER_LEN } else { 0 };
-    for path in candidates(group, part)? {
+    for path in paths {
         let bytes = std::fs::read(&path).with_context(|| path.display().to_string())?;
         let Some(last) = bytes.iter().rposition(|byte| *byte != 0).filter(|last| *last >= spared) else {
             continue;
@@ -68,9 +83,9 @@ pub fn flip(group: &Path, part: Part, random: &mut ChaCha8Rng) -> anyhow::Result
         let file = File::options().write(true).open(&path).with_context(|| path.display().to_string())?;
         file.write_all_at(&[flipped], at as u64)?;
         file.sync_all()?;
-        return Ok(format!("byte {at} of {}", path.display()));
+        return Ok(Some(format!("byte {at} of {}", path.display())));
     }
-    bail!("{} has too little data to corrupt its {part:?}", group.display())
+    Ok(None)
 }
 
 /// Returns the files that can stand for `part`, the preferred one first.
@@ -159,6 +174,21 @@ mod tests {
         assert!((249..750).contains(&changed[0]) && (now[changed[0]] ^ 7).is_power_of_two(), "{changed:?}");
         assert_eq!(std::fs::read(log.join("000")).expect("file"), bytes);
         assert!(flip(dir.path(), Part::State, &mut stream(1, "rot")).is_err(), "no checkpoint exists");
+    }
+
+    #[test]
+    fn corrupts_every_kept_file_that_has_data() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let random = &mut stream(1, "rot");
+        assert_eq!(flip_kept_files(dir.path(), random).expect("no directory"), 0);
+        let kept = dir.path().join("kept");
+        std::fs::create_dir(&kept).expect("directory");
+        for (name, length) in [("0-1", 100), ("1-1", 0), ("2-1", 100)] {
+            write_new(&kept.join(name), &vec![7; length]).expect("file");
+        }
+        assert_eq!(flip_kept_files(dir.path(), random).expect("flipped"), 2);
+        let changed = |path| std::fs::read(path).expect("file").iter().filter(|byte| **byte != 7).count();
+        assert_eq!(Vec::from_iter(files(&kept).expect("files").into_iter().map(changed)), [1, 0, 1]);
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! The retain workload: the log workload with small segments that expire within seconds. One consumer group is
-//! too slow to keep up, and another never consumes.
+//! too slow to keep up, and another never consumes. Beside it, [`KeptCases`] use topics with a long retention of their own.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
 use futures::future::join_all;
+use mq_protocol::feature_level::TOPIC_RETENTION;
 
 use super::client::{Route, WorkloadClient};
+use super::contract::KeptCases;
 use super::driver::{Context, DRAIN_PROCESS, DRAIN_TIMEOUT, Driver, FINAL_OPERATIONS, PROBE_PROCESS};
 use super::workers::{Worker, Workers};
 use super::{Workload, log, scanned};
@@ -29,6 +31,7 @@ const SET_UP_ATTEMPTS: usize = 60;
 pub(super) const WORKLOAD: Workload = Workload {
     groups: &[SLOW_GROUP, IDLE_GROUP],
     settings: &[
+        super::NO_STOP_GRACE,
         "log.segment_size=131072",
         "log.frame_limit=65536",
         "retention.file_reserved_s=3",
@@ -45,7 +48,13 @@ pub(super) const WORKLOAD: Workload = Workload {
         "retain",
         "Like log, while retention deletes messages that a slow consumer group has not received",
         |context| {
-            Box::new(Retain { plan: log::Plan::new(context, 3), load: None, consumers: Workers::default() })
+            Box::new(Retain {
+                plan: log::Plan::new(context, 3),
+                load: None,
+                consumers: Workers::default(),
+                keeps: false,
+                cases: KeptCases::default(),
+            })
         },
     )
 };
@@ -54,6 +63,9 @@ struct Retain {
     plan: log::Plan,
     load: Option<log::Load>,
     consumers: Workers<Consumer>,
+    /// Whether a topic's own retention protects its messages.
+    keeps: bool,
+    cases: KeptCases,
 }
 
 fn copies(context: &Context) -> Vec<TopicCopy> {
@@ -68,6 +80,11 @@ impl Driver for Retain {
         for group in WORKLOAD.groups {
             subscribe(context, group).await?;
         }
+        let leader =
+            context.observer.wait_for_leader(&context.cluster.broker_groups[0], SETTLE_TIMEOUT).await?;
+        self.keeps = leader.group.feature_level >= TOPIC_RETENTION
+            && context.retention().is_some()
+            && context.setting("retention.log_bytes_max").unwrap_or(0) == 0;
         // Beside another workload's messages, the size limit deletes young ones.
         let is_limit = |setting: &String| WORKLOAD.clock_settings.contains(&setting.as_str());
         if context.cluster.is_shared && context.settings.cluster.settings.iter().any(is_limit) {
@@ -84,14 +101,19 @@ impl Driver for Retain {
     fn start(&mut self, context: &Context) {
         self.load = Some(log::Load::start(&self.plan, &context.recorder, 0));
         self.consumers = Workers::start([Consumer::new(context, CONSUMER_PROCESS)]);
+        if self.keeps {
+            self.cases = KeptCases::start(context);
+        }
     }
 
     async fn stop(&mut self) -> anyhow::Result<()> {
+        self.cases.request_stop();
         let Some(load) = self.load.take() else { return Ok(()) };
         tokio::try_join!(load.stop(), self.consumers.stop()).map(drop)
     }
 
     async fn finish(&mut self, context: &Context) -> anyhow::Result<()> {
+        self.cases.finish().await?;
         let acknowledged = log::probe(&self.plan, &context.recorder, PROBE_PROCESS, FINAL_OPERATIONS).await;
         let drain = |turn| async move {
             Consumer { turn, ..Consumer::new(context, DRAIN_PROCESS + turn as u64) }.drain().await

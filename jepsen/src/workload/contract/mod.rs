@@ -6,6 +6,7 @@
 mod deliveries;
 mod failover;
 mod groups;
+mod kept;
 mod leases;
 mod members;
 mod model;
@@ -20,16 +21,19 @@ mod retries;
 mod topics;
 mod volume;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, select};
 use rand::Rng;
+use tokio::sync::watch;
 
 use super::Workload;
 use super::actor::{Actor, Step, Stop};
 use super::driver::{Context, Driver};
 use super::workers::{Worker, Workers};
+use crate::checker::retain::{CASE_ENDED, CASE_PLANNED};
 use crate::generator::pause;
 
 /// Attempts on the healed cluster for a case that has never reached its end.
@@ -145,6 +149,15 @@ const CASES: &[Case] = cases![
     retention::skipped_messages [Purged],
 ];
 
+/// The cases of the retain workload.
+const KEPT_CASES: &[Case] = cases![
+    kept::kept_delays [],
+    kept::kept_send_backs [],
+    kept::kept_dead_letters [],
+    kept::kept_resets [],
+    kept::kept_deletions [],
+];
+
 /// Repeats one case.
 struct CaseRunner {
     context: Arc<Context>,
@@ -154,9 +167,16 @@ struct CaseRunner {
     is_violated: bool,
     /// Why the case was last abandoned.
     abandoned: String,
+    /// For one of [`KEPT_CASES`]: closes when the load stops.
+    load: Option<watch::Receiver<()>>,
 }
 
 impl CaseRunner {
+    fn new(context: &Arc<Context>, case: Case, load: Option<watch::Receiver<()>>) -> Self {
+        let context = Arc::clone(context);
+        Self { context, case, runs: 0, passed: 0, is_violated: false, abandoned: String::new(), load }
+    }
+
     fn actor(&mut self) -> Actor {
         let mut actor = Actor::new(&self.context, &format!("{}-{}", self.case.name, self.runs + 1));
         actor.at = actor.random.random_range(0..self.context.cluster.lasting_groups());
@@ -165,6 +185,7 @@ impl CaseRunner {
 
     async fn run(&mut self, mut actor: Actor) {
         self.runs += 1;
+        let passed_before = self.passed;
         match (self.case.run)(&mut actor).await {
             Ok(()) => self.passed += 1,
             Err(Stop::Abandoned(reason)) => self.abandoned = reason,
@@ -173,8 +194,10 @@ impl CaseRunner {
                 self.is_violated = true;
             }
         }
-        // Some topics stay, so that the comparison of the replicas covers their state.
-        if !self.is_violated && !self.runs.is_power_of_two() {
+        if self.load.is_some() && passed_before == 0 && (self.passed > 0 || self.is_violated) {
+            self.context.phase(&format!("{CASE_ENDED}{}", self.case.name));
+        } else if !self.is_violated && !self.runs.is_power_of_two() {
+            // The other topics stay, so that the comparison of the replicas covers their state.
             actor.pauses_after = None;
             actor.progressed();
             let _ = actor.delete_topic().await;
@@ -204,8 +227,41 @@ impl Worker for CaseRunner {
         tokio::time::sleep(pause(&mut actor.random, mean).clamp(mean / 20, mean)).await;
         actor.pauses_after = actor.coin().then(|| actor.random.random_range(3..20));
         if !self.is_violated && (self.passed == 0 || !self.case.needs.contains(&Need::Once)) {
-            self.run(actor).await;
+            // Another pass without load would last until the messages of the retain workload have expired.
+            match self.load.clone().filter(|_| self.passed > 0) {
+                Some(mut load) => drop(select(pin!(load.changed()), pin!(self.run(actor))).await),
+                None => self.run(actor).await,
+            }
         }
+    }
+}
+
+/// Runs [`KEPT_CASES`] beside a load whose messages expire.
+#[derive(Default)]
+pub(super) struct KeptCases {
+    runners: Workers<CaseRunner>,
+    load: Option<watch::Sender<()>>,
+}
+
+impl KeptCases {
+    pub(super) fn start(context: &Context) -> Self {
+        let (context, load) = (Arc::new(context.clone()), watch::Sender::new(()));
+        let runners = Workers::start(KEPT_CASES.iter().map(|case| {
+            context.phase(&format!("{CASE_PLANNED}{}", case.name));
+            CaseRunner::new(&context, *case, Some(load.subscribe()))
+        }));
+        Self { runners, load: Some(load) }
+    }
+
+    /// Ends the cases that have passed before.
+    pub(super) fn request_stop(&mut self) {
+        self.runners.request_stop();
+        self.load = None;
+    }
+
+    pub(super) async fn finish(&mut self) -> anyhow::Result<()> {
+        join_all(self.runners.stop().await?.into_iter().map(CaseRunner::finish)).await;
+        Ok(())
     }
 }
 
@@ -247,14 +303,7 @@ impl Driver for Contract {
             Need::Once => true,
         };
         let cases = CASES.iter().filter(|case| case.needs.iter().all(is_met));
-        self.runners = Workers::start(cases.map(|case| CaseRunner {
-            context: Arc::clone(&context),
-            case: *case,
-            runs: 0,
-            passed: 0,
-            is_violated: false,
-            abandoned: String::new(),
-        }));
+        self.runners = Workers::start(cases.map(|case| CaseRunner::new(&context, *case, None)));
     }
 
     /// The running cases may need the healed cluster, so they end in [`Self::finish`].

@@ -20,16 +20,22 @@ pub(super) async fn drop_anchor(c: &mut Actor) -> Step {
     c.append(0, 1).await.map(drop)
 }
 
+/// Fills a part of a segment, as one step of a wait for retention.
+pub(super) async fn fill(c: &mut Actor) -> Step {
+    let size = c.context.setting("log.segment_size").map_or(50_000, |size| (size / 16).min(50_000)) as usize;
+    let draft = Draft { body: vec![1; size].into(), codec: None, ..c.draft() };
+    let sent = c.send(Sender::Official, 0, &mut [draft]).await;
+    c.wait("retention").await?;
+    tokio::time::sleep(c.context.retention().unwrap_or_default() / 10).await;
+    sent.map(drop)
+}
+
 /// Writes to another topic until retention has deleted everything that was stored before.
 async fn outlive_retention(c: &mut Actor) -> Step {
     let mut filler = c.fork_topic(format!("{}-filler", c.topic));
     filler.create(MessageType::Normal, 1).await?;
-    let size = c.context.setting("log.segment_size").map_or(50_000, |size| (size / 16).min(50_000)) as usize;
     while filler.search(0, QueryOffsetPolicy::Beginning, 0).await? == 0 {
-        let draft = Draft { body: vec![1; size].into(), codec: None, ..c.draft() };
-        filler.send(Sender::Official, 0, &mut [draft]).await?;
-        filler.wait("retention").await?;
-        tokio::time::sleep(c.context.retention().unwrap_or_default() / 10).await;
+        fill(&mut filler).await?;
     }
     Ok(())
 }

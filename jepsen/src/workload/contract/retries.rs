@@ -16,7 +16,7 @@ use crate::workload::actor::{Actor, Member, Pull, Retry, Sender, Step, Stop, req
 const SLACK: Duration = Duration::from_millis(500);
 
 /// Reads a range of the group's retry queue, whose first message is due within `seconds`.
-async fn retries(c: &mut Actor, offsets: std::ops::Range<u64>, seconds: u64) -> Step<Vec<Seen>> {
+pub(super) async fn retries(c: &mut Actor, offsets: std::ops::Range<u64>, seconds: u64) -> Step<Vec<Seen>> {
     let pull = Pull {
         remoting: true,
         offset: offsets.start,
@@ -32,7 +32,7 @@ async fn retries(c: &mut Actor, offsets: std::ops::Range<u64>, seconds: u64) -> 
 }
 
 /// A broker that repeats a send-back at a new leader schedules a second retry if the first is already due.
-async fn send_back_once(c: &mut Actor, seen: &Seen, level: i32, retries_max: i32) -> Step {
+pub(super) async fn send_back_once(c: &mut Actor, seen: &Seen, level: i32, retries_max: i32) -> Step {
     c.pauses_after = None;
     let began = Instant::now();
     c.send_back(seen, level, retries_max).await?;

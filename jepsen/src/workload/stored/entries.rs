@@ -162,7 +162,7 @@ impl Reader<'_> {
             self.c.progressed();
             let (from, batch) = (offsets.start, BATCH.min(offsets.end - offsets.start));
             let entries = match may_pull {
-                true => self.pull(queue, from, batch).await?,
+                true => self.pull(topic, queue, from, batch).await?,
                 false => self.read(queue, from, batch).await?,
             };
             for (entry, _) in entries.iter().zip(from..).take_while(|(entry, next)| entry.offset == *next) {
@@ -195,9 +195,7 @@ impl Reader<'_> {
         {
             return self.verify(queue, &entry).map(|()| offset + 1);
         }
-        let listed = topics(self.c, &topic.namespace, &topic.name).await?;
-        let now = listed.iter().find(|now| (now.id, now.incarnation) == (topic.id, topic.incarnation));
-        let Some(now) = now.and_then(|now| now.queue_info.iter().find(|info| info.queue == queue)) else {
+        let Some(now) = self.queue_now(topic, queue).await? else {
             require!(self.is_under_load, "lost", "{} is gone", self.describe(queue, offset));
             return Ok(u64::MAX);
         };
@@ -211,12 +209,20 @@ impl Reader<'_> {
         Ok(retained.start)
     }
 
+    /// Returns the queue's current offsets, unless this incarnation of the topic is gone.
+    async fn queue_now(&mut self, topic: &TopicInfo, queue: u32) -> Step<Option<QueueInfo>> {
+        let listed = topics(self.c, &topic.namespace, &topic.name).await?;
+        let now = listed.into_iter().find(|now| (now.id, now.incarnation) == (topic.id, topic.incarnation));
+        Ok(now.and_then(|now| now.queue_info.into_iter().find(|info| info.queue == queue)))
+    }
+
     /// Pulls until the response has messages, or shows that the offset has none.
-    async fn pull(&mut self, queue: u32, offset: u64, batch: u64) -> Step<Vec<Entry>> {
+    async fn pull(&mut self, topic: &TopicInfo, queue: u32, offset: u64, batch: u64) -> Step<Vec<Entry>> {
         let pull = Pull { queue, offset, batch: batch as usize, ..Pull::default() };
         loop {
             let pulled = self.c.pull(pull).await?;
-            if pulled.moved || pulled.next != offset {
+            // A recreated topic can end at this offset.
+            if pulled.moved || pulled.next != offset || self.queue_now(topic, queue).await?.is_none() {
                 let entries = pulled.messages.iter().map(|seen| Entry {
                     offset: seen.offset,
                     has_body: !seen.content.body.is_empty(),
