@@ -6,7 +6,7 @@ use crate::backup::{new_cluster, restore, start_restored};
 use crate::recovery::server;
 
 /// Returns a builder of brokers with small segments, whose disks always count as nearly full.
-fn under_pressure(builder: ClusterBuilder) -> ClusterBuilder {
+pub fn under_pressure(builder: ClusterBuilder) -> ClusterBuilder {
     let settings = [
         ("log.segment_size", "65536"),
         ("log.frame_limit", "32768"),

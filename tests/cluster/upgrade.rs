@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::{JoinHandle, sleep};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use mq_client::Message;
 use mq_tests::{
-    Background, Cluster, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, bin_dir_from, command, read,
-    wait_for, wait_until,
+    Background, Cluster, ClusterBuilder, CommandExt, TIMEOUT, assert_exactly_once, bin_dir, bin_dir_from,
+    block_on, command, read, wait_for, wait_until,
 };
 use serde_json::Value;
 
+use crate::kept_files::under_pressure;
 use crate::{array, raft_groups};
 
 const BASE_LEVEL: u64 = mq_protocol::feature_level::BASE as u64;
@@ -85,8 +87,8 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn start(old: &Path, new: &Path) -> Self {
-        let cluster = Cluster::builder().bin(old).timers("lan").broker_groups(&BROKER_GROUPS).prepare();
+    fn start(builder: ClusterBuilder, old: &Path, new: &Path) -> Self {
+        let cluster = builder.bin(old).timers("lan").broker_groups(&BROKER_GROUPS).prepare();
         for node in cluster.nodes() {
             cluster.edit_config(&node, |config| config.replace("127.0.0.1", "localhost"));
         }
@@ -95,7 +97,7 @@ impl Upgrade {
             cluster.admin_from(new, "feature-level show").try_json()?["groups"][0]["level"].as_u64()
         });
         assert!(old_level < NEW_LEVEL, "the old release already has level {old_level}");
-        let mut upgrade =
+        let upgrade =
             Self { traffic: Vec::new(), cluster, old: old.into(), new: new.into(), old_level, steps: 0 };
         upgrade.wait_in_sync();
         let cluster = &upgrade.cluster;
@@ -110,16 +112,20 @@ impl Upgrade {
         for group in ["workers", "ordered --ordered", "audit"] {
             cluster.admin(&format!("group create --group {group}")).run();
         }
+        upgrade
+    }
+
+    fn start_traffic(&mut self) {
+        let (cluster, old, new) = (&self.cluster, self.old.as_path(), self.new.as_path());
         // The first release polls its sends only while its window is full. Otherwise they time out while it waits for input.
-        let window = if old_level == BASE_LEVEL { "--in-flight 1" } else { "" };
-        upgrade.traffic = vec![
+        let window = if self.old_level == BASE_LEVEL { "--in-flight 1" } else { "" };
+        self.traffic = vec![
             Traffic::start(cluster, "normal-old", (old, window), old),
             Traffic::start(cluster, "normal-new", (new, ""), new),
             Traffic::start(cluster, "fifo-a", (old, window), old),
             Traffic::start(cluster, "fifo-b", (old, window), new),
             Traffic::start(cluster, "fifo-c", (new, ""), old),
         ];
-        upgrade
     }
 
     fn new_admin(&self, args: &str) -> assert_cmd::Command {
@@ -188,6 +194,21 @@ impl Upgrade {
         }
     }
 
+    /// Sends and consumes messages in `bulk` until all brokers have deleted the segments that `broker-a` has now.
+    fn outlive_segments(&self) {
+        let segments = |node: &str| {
+            let files = std::fs::read_dir(self.cluster.path(node, "data/broker-a/commitlog")).expect("a log");
+            Vec::from_iter(files.filter_map(|file| file.ok()?.file_name().to_str()?.parse::<u64>().ok()))
+        };
+        let last = segments("b1").into_iter().max();
+        let lines = format!("{}\n", "x".repeat(1_000)).repeat(100);
+        wait_until("the segments are deleted", || {
+            self.new_admin("send --topic bulk").write_stdin(lines.clone()).run();
+            self.new_admin("receive --topic bulk --group workers --max 100 --wait 20s").run();
+            ["b1", "b2", "b3"].into_iter().all(|node| segments(node).into_iter().min() > last)
+        });
+    }
+
     fn verify(&self) {
         self.cluster.admin("verify").run();
         self.new_admin("verify").run();
@@ -242,7 +263,7 @@ impl Upgrade {
     }
 
     /// Every send and ack must have succeeded, so each message must have been received exactly once.
-    fn finish(mut self) {
+    fn finish(&mut self) {
         self.traffic.iter().for_each(|traffic| traffic.stop.store(true, SeqCst));
         for traffic in &mut self.traffic {
             assert!(traffic.producer.wait().success(), "{}: a send failed", traffic.topic);
@@ -267,6 +288,9 @@ impl Upgrade {
             assert_eq!(value.trim_end(), step.to_string());
             self.cluster.admin(&format!("topic route --topic step-{step}")).run();
         }
+    }
+
+    fn stop(self) {
         self.verify();
         self.cluster.nodes().iter().for_each(|node| self.cluster.stop(node));
         for (path, log) in self.cluster.logs() {
@@ -279,7 +303,8 @@ impl Upgrade {
 #[ignore = "long; needs an earlier release in MQ_OLD_BIN"]
 fn rolling_upgrade_from_an_earlier_release() {
     let (old, new) = (bin_dir_from("MQ_OLD_BIN"), bin_dir());
-    let mut upgrade = Upgrade::start(&old, &new);
+    let mut upgrade = Upgrade::start(Cluster::builder(), &old, &new);
+    upgrade.start_traffic();
     let old_level = format!("level {}", upgrade.old_level);
     upgrade.end_step("all nodes run the old release");
 
@@ -325,4 +350,63 @@ fn rolling_upgrade_from_an_earlier_release() {
     upgrade.assert_old_version_rejects_data();
     upgrade.end_step("the old version rejects the new data and leaves it intact");
     upgrade.finish();
+    upgrade.stop();
+}
+
+/// The old release relocates pending messages. After the upgrade they outlast their segments again, as does the backlog of `audit`.
+#[test]
+#[ignore = "long; needs an earlier release in MQ_OLD_BIN"]
+fn relocated_timers_survive_a_rolling_upgrade_on_a_nearly_full_disk() {
+    const TIMERS: u64 = 20;
+    const DELAY: Duration = Duration::from_secs(300);
+    let (old, new) = (bin_dir_from("MQ_OLD_BIN"), bin_dir());
+    let mut upgrade = Upgrade::start(under_pressure(Cluster::builder()), &old, &new);
+    for topic in ["timers --type DELAY", "bulk"] {
+        upgrade.cluster.admin(&format!("topic create --queues 1 --broker-group broker-a -t {topic}")).run();
+    }
+    let due = Instant::now() + DELAY;
+    block_on(async {
+        let producer = upgrade
+            .cluster
+            .client()
+            .build()
+            .expect("valid")
+            .producer()
+            .timeout(TIMEOUT)
+            .build()
+            .expect("valid");
+        for number in 1..=TIMERS {
+            producer.send_after(Message::new("timers", number.to_string()), DELAY).await.expect("sent");
+        }
+    });
+    upgrade.outlive_segments();
+    for topic in ["normal-old", "normal-new", "fifo-a", "fifo-b", "fifo-c"] {
+        upgrade.new_admin(&format!("receive --topic {topic} --group audit --wait 1s")).run();
+    }
+    upgrade.start_traffic();
+
+    for (bin, description) in [(&new, "new leaders"), (&old, "the leaders rolled back")] {
+        upgrade.restart(bin, &["n1", "b1"]);
+        upgrade.lead(1);
+        upgrade.end_step(description);
+    }
+    let retain = "topic create --topic bulk --broker-group broker-a --retention 1h";
+    let assert_retention_rejected = |upgrade: &Upgrade| {
+        let error = upgrade.new_admin(retain).unwrap_err().to_string();
+        assert!(error.contains("needs feature level"), "{error}");
+    };
+    assert_retention_rejected(&upgrade);
+    upgrade.restart(&new, &["n1", "b1", "n2", "b2", "n3", "b3"]);
+    assert_retention_rejected(&upgrade);
+    upgrade.new_admin("feature-level raise").run();
+    upgrade.wait_for_level(NEW_LEVEL);
+    upgrade.new_admin(retain).run();
+    upgrade.outlive_segments();
+    assert!(Instant::now() < due, "the timers expired before their records were in kept files");
+    upgrade.restart(&new, &["b1", "b2", "b3"]);
+    upgrade.end_step("the log is thinned, and all brokers have restarted");
+    upgrade.finish();
+    sleep(due.saturating_duration_since(Instant::now()));
+    assert_exactly_once(&upgrade.cluster.receive_all("--topic timers --group workers", TIMERS), TIMERS);
+    upgrade.stop();
 }
