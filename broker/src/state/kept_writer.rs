@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mq_node::health::{Task, TaskHealth};
 use mq_protocol::command;
@@ -21,6 +21,7 @@ use mq_store::{
 use parking_lot::Mutex;
 
 use super::dispatch::MessageKeys;
+use super::pace::Pace;
 use super::queue_ranges::{Items, units_in};
 use super::records::RecordReader;
 
@@ -28,6 +29,10 @@ const WRITE: Task = Task::essential("write a kept file");
 const INDEX: Task = Task::auxiliary("index a kept file");
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Leaves a copy about a tenth of a core and of the disk's time.
+const PAUSE: Duration = Duration::from_micros(4_500);
+/// Checkpoints wait for the files, so the copies then go on without pauses.
+const PACED_MAX: Duration = Duration::from_secs(180);
 
 /// What survives of a segment.
 #[derive(Debug, Default)]
@@ -129,8 +134,11 @@ impl Worker {
             Vec::from_iter(jobs.values().cloned())
         };
         let (mut files, mut failure) = (0, None);
+        let (pace, started) = (Pace::start(), Instant::now());
+        let is_urgent = || self.kept.is_urgent() || started.elapsed() >= PACED_MAX;
+        let step = || pace.step_with(|| if is_urgent() { Duration::ZERO } else { PAUSE });
         for (name, contents) in pending {
-            match self.write(name, &contents) {
+            match self.write(name, &contents, &step) {
                 Ok(()) => files += 1,
                 Err(StoreError::Stopped) => {}
                 Err(error) => {
@@ -169,15 +177,24 @@ impl Worker {
         failure
     }
 
-    fn write(&self, name: KeptName, contents: &Contents) -> Result<(), StoreError> {
+    fn write(&self, name: KeptName, contents: &Contents, step: &dyn Fn()) -> Result<(), StoreError> {
         if self.kept.file(name.segment).is_none() && name.segment >= self.log.physical_start() {
-            return self.copy(name, contents, Items::Log(&self.log, &contents.unplaced));
+            return self.copy(name, contents, Items::Log(&self.log, &contents.unplaced), step);
         }
-        self.kept.with_reader(name.segment, |file| self.copy(name, contents, Items::Kept(file))).map(drop)
+        self.kept
+            .with_reader(name.segment, |file| self.copy(name, contents, Items::Kept(file), step))
+            .map(drop)
     }
 
-    fn copy(&self, name: KeptName, contents: &Contents, source: Items<'_>) -> Result<(), StoreError> {
+    fn copy(
+        &self,
+        name: KeptName,
+        contents: &Contents,
+        source: Items<'_>,
+        step: &dyn Fn(),
+    ) -> Result<(), StoreError> {
         let read = |offset: LogOffset| {
+            step();
             if !self.kept.is_pending(name) || self.kept.version().is_none() {
                 return Err(StoreError::Stopped);
             }
@@ -190,7 +207,7 @@ impl Worker {
         };
         let mut offsets = match self.queued(&contents.runs) {
             Some(offsets) => offsets,
-            None => entries_in(source, name, &contents.runs)?,
+            None => entries_in(source, name, &contents.runs, step)?,
         };
         // A pointer does not pin a record in its own segment.
         let mut targets = BTreeSet::new();
@@ -203,8 +220,9 @@ impl Worker {
         offsets.sort_unstable();
         offsets.dedup();
         let check = |file: &KeptReader| {
-            entries_in(Items::Kept(file), name, &contents.runs)?;
+            entries_in(Items::Kept(file), name, &contents.runs, step)?;
             targets.iter().try_for_each(|offset| {
+                step();
                 file.read(*offset)?.map(drop).ok_or_else(|| incomplete(name, format!("record {offset}")))
             })
         };
@@ -255,9 +273,14 @@ impl Progress {
 }
 
 /// Reads all items of a segment, and returns the offsets of those in the runs. Fails unless they match the runs' digests.
-fn entries_in(source: Items<'_>, name: KeptName, runs: &[QueueRun]) -> Result<Vec<LogOffset>, StoreError> {
+fn entries_in(
+    source: Items<'_>,
+    name: KeptName,
+    runs: &[QueueRun],
+    step: &dyn Fn(),
+) -> Result<Vec<LogOffset>, StoreError> {
     let (mut progress, mut offsets) = (Vec::from_iter(runs.iter().map(Progress::new)), Vec::new());
-    units_in(source, runs, &mut |run, units| {
+    units_in(source, runs, step, &mut |run, units| {
         progress[run].add(units, &mut offsets);
         Ok(())
     })?;

@@ -23,6 +23,7 @@ mod machine;
 pub(crate) mod members;
 mod message;
 pub(crate) mod needs;
+pub(crate) mod pace;
 pub(crate) mod pins;
 pub(crate) mod pointers;
 mod producers;

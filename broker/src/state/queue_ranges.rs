@@ -285,10 +285,13 @@ impl QueueSource for StateQueues {
     ) -> Result<(), StoreError> {
         let Some(segment) = runs.first().map(|run| run.segment) else { return Ok(()) };
         if self.kept.file(segment).is_some() || segment < self.log.physical_start() {
-            return self.kept.with_reader(segment, |file| units_in(Items::Kept(file), runs, put)).map(drop);
+            return self
+                .kept
+                .with_reader(segment, |file| units_in(Items::Kept(file), runs, &|| {}, put))
+                .map(drop);
         }
         let unplaced = unplaced_in(&*self.state()?, segment..LogOffset(segment.0 + self.segment_size))?;
-        units_in(Items::Log(&self.log, &unplaced), runs, put)
+        units_in(Items::Log(&self.log, &unplaced), runs, &|| {}, put)
     }
 }
 
@@ -301,16 +304,18 @@ pub(super) enum Items<'a> {
     Kept(&'a KeptReader),
 }
 
-/// Reads all items of a segment, and passes the units of `runs[n]` to `put(n, units)` in order.
+/// Reads all items of a segment, and passes the units of `runs[n]` to `put(n, units)` in order. Calls `step` for each message.
 pub(super) fn units_in(
     source: Items<'_>,
     runs: &[QueueRun],
+    step: &dyn Fn(),
     put: &mut (impl FnMut(usize, &[Unit]) -> Result<(), StoreError> + ?Sized),
 ) -> Result<(), StoreError> {
     let run_index: HashMap<QueueId, usize> = runs.iter().map(|run| run.id).zip(0..).collect();
     let mut remaining: Vec<u64> = runs.iter().map(|run| run.next.0.saturating_sub(run.first.0)).collect();
     let mut buffers: Vec<Vec<Unit>> = vec![Vec::new(); runs.len()];
     let mut add = |(queue, unit): (QueueId, Unit)| {
+        step();
         let Some(&run_no) = run_index.get(&queue).filter(|run_no| remaining[**run_no] > 0) else {
             return Ok(());
         };

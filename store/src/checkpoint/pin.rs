@@ -66,6 +66,8 @@ pub struct CheckpointPin {
     pub record: CheckpointRecord,
     /// The checkpoint's own files, the ConsumeQueue files up to its last entry, and its kept files.
     pub files: Vec<PinnedFile>,
+    /// The checkpoint needs the log from here on.
+    pub(crate) floor: Option<crate::LogOffset>,
     _guard: PinGuard,
 }
 
@@ -96,7 +98,8 @@ impl CheckpointPin {
             len: file.len,
             crc: Some(file.crc),
         }));
-        Self { applied, membership, record, files, _guard: guard }
+        let floor = list.kept.as_ref().map(|kept| kept.floor.0);
+        Self { applied, membership, record, files, floor, _guard: guard }
     }
 
     /// Returns the files to send to another member: all but the record, which contains this member's vote.

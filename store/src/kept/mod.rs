@@ -94,6 +94,8 @@ struct Table {
     floor: Option<KeptFloor>,
     /// Items from here on are in the log.
     log_from: LogOffset,
+    /// The floor before the first thinning.
+    purged: LogOffset,
     /// By segment, as are the next four.
     files: BTreeMap<LogOffset, KeptFile>,
     /// The generations that are still to be written.
@@ -112,6 +114,9 @@ struct Table {
     /// Counts the events that may give the writer work.
     version: u64,
     lacks_space: bool,
+    is_disk_filling: bool,
+    /// A verification waits for a pending file.
+    is_awaited: bool,
     closed: bool,
 }
 
@@ -131,6 +136,7 @@ impl Table {
         self.obsolete.extend(self.files.remove(&segment).map(|old| (old.name, old.len)));
         self.pending.remove(&segment);
         self.lacks_space &= !self.pending.is_empty();
+        self.is_awaited &= !self.pending.is_empty();
         self.repairs.remove(&segment);
         self.unindexed.remove(&segment);
         self.seconds.remove(&segment);
@@ -218,7 +224,14 @@ impl KeptFiles {
 
     /// Records that nothing below `floor` is needed, in a group that has never been thinned.
     pub fn purge(&self, floor: LogOffset) {
-        self.update(|table| table.log_from = table.log_from.max(floor));
+        self.update(|table| {
+            (table.log_from, table.purged) = (table.log_from.max(floor), table.purged.max(floor))
+        });
+    }
+
+    /// Returns the floor of a checkpoint from before the first thinning, or a later one below which nothing is needed either.
+    pub(crate) fn purged(&self) -> LogOffset {
+        self.0.table.lock().purged
     }
 
     /// Raises the floor. The segments in `write` need a file of this generation, and those in `remove` none.
@@ -339,6 +352,18 @@ impl KeptFiles {
     #[must_use]
     pub fn lacks_space(&self) -> bool {
         self.0.table.lock().lacks_space
+    }
+
+    /// Records whether the disk is about to reject sends.
+    pub fn set_disk_filling(&self, is_filling: bool) {
+        self.0.table.lock().is_disk_filling = is_filling;
+    }
+
+    /// Returns whether the pending files must be written at full speed.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        let table = self.0.table.lock();
+        table.is_disk_filling || table.is_awaited || table.closed
     }
 
     fn create(&self, name: KeptName, extension: &str) -> Result<Arc<dyn File>> {

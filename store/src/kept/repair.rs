@@ -181,6 +181,7 @@ impl KeptFiles {
                     Err(error) => error,
                 },
                 None if self.is_pending(name) => {
+                    self.0.table.lock().is_awaited = true;
                     StoreError::io("wait for", &self.path(name), std::io::ErrorKind::TimedOut.into())
                 }
                 None => return Ok(None),

@@ -44,8 +44,14 @@ pub struct Manifest {
 
 impl Manifest {
     /// Creates the manifest of a pinned checkpoint. The caller fills in `files` from [`shipped_files`].
+    /// Fails if a full disk has made this member delete segments that the checkpoint needs.
     pub fn for_checkpoint(log: &CommitLog, pin: &CheckpointPin) -> Result<Self> {
         let segments = log.outline(pin.applied.index)?;
+        if pin.floor.zip(segments.first()).is_some_and(|(floor, first)| first.base > floor) {
+            let text = "its segments were deleted to free a full disk; retry after the next checkpoint";
+            let error = std::io::Error::new(std::io::ErrorKind::NotFound, text);
+            return Err(StoreError::io("transfer", Path::new(&checkpoint_dir_name(pin.applied)), error));
+        }
         let (log_end, chain) = (pin.record.log_end, pin.record.chain);
         Ok(Self { snapshot: pin.applied, log_end, chain, segments, files: Vec::new() })
     }

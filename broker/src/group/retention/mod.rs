@@ -185,6 +185,11 @@ impl Retention {
             if let Some(log) = group.raft.log() {
                 log.set_needs_space(policy::needs_space(&self.disk, group.disk.used_percent()));
             }
+            if let Ok(open) = group.open() {
+                let is_urgent =
+                    policy::is_about_to_reject(&self.disk, self.used_percent(&group, &group.raft.status()));
+                open.view.shared().records.kept.set_disk_filling(is_urgent);
+            }
             let current = group.stored_settings();
             if current != stored {
                 stored = current;

@@ -10,6 +10,8 @@ use crate::state::SealedSegment;
 pub(super) const DISK_BATCH: usize = 10;
 /// Purged segments are freed without pauses from this many percentage points below a watermark.
 const HURRY_MARGIN_PERCENT: u64 = 5;
+/// Kept files are written without pauses from this many percentage points below the rejection of sends.
+const COPY_MARGIN_PERCENT: u64 = 3;
 const MS_PER_HOUR: u64 = 3_600_000;
 
 #[derive(Clone, Debug)]
@@ -94,6 +96,11 @@ pub fn decide(
 /// Returns whether space that is freed late could make a leader purge more, or reject sends.
 pub(super) fn needs_space(disk: &DiskSection, used_percent: u64) -> bool {
     used_percent + HURRY_MARGIN_PERCENT >= disk.clean_forcibly_percent.min(disk.refuse_percent)
+}
+
+/// Returns whether freeing space matters more than the latency of sends.
+pub(super) fn is_about_to_reject(disk: &DiskSection, used_percent: u64) -> bool {
+    used_percent + COPY_MARGIN_PERCENT >= disk.refuse_percent
 }
 
 /// Returns whether a disk is full enough for retention to write entries in order to free space.

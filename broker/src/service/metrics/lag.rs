@@ -12,13 +12,13 @@ use prometheus_client::registry::Registry;
 use rustc_hash::FxHashSet;
 
 use super::names::OTHER;
-use super::pace::Pace;
 use super::{OutLabels, signed};
 use crate::group::OpenState;
 use crate::group::consume::LagSummary;
 use crate::service::admin::AdminService;
 use crate::service::consumer_group::future_copy;
 use crate::service::members::Diagnosis;
+use crate::state::pace::Pace;
 use crate::state::{SubscriptionGroup, Topic};
 
 /// The name and the help of each gauge, and how two of its values combine.

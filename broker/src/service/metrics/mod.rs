@@ -6,7 +6,6 @@ mod events;
 mod health;
 mod lag;
 mod names;
-mod pace;
 mod pending;
 mod quotas;
 mod refresh;

@@ -7,13 +7,13 @@ use mq_runtime::clock::SystemClock;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::names::OTHER;
-use super::pace::Pace;
 use super::{
     BrokerGroupLabel, Connection, Counters, Flow, InLabels, LABEL_CHARS_MAX, Metrics, OutLabels, SkipLabel,
     SubscriptionLabel, TransferLabel, UNKNOWN_GROUP, is_serving_leader, label_value, signed,
 };
 use crate::group::{BrokerGroup, Groups};
 use crate::service::clients::Clients;
+use crate::state::pace::Pace;
 use crate::state::{SubscriptionGroup, Topic};
 
 /// What may have series.

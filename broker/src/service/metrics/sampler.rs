@@ -9,13 +9,13 @@ use mq_node::health::Task;
 use rustc_hash::FxHashMap;
 use tokio_util::sync::CancellationToken;
 
-use super::pace::Pace;
 use super::pending::PendingScans;
 use super::storage::Measurements;
 use super::{is_serving_leader, lag, usage};
 use crate::service::BrokerService;
 use crate::service::admin::AdminService;
 use crate::service::members::Diagnosis;
+use crate::state::pace::Pace;
 
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(15);

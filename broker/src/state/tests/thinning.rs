@@ -277,6 +277,8 @@ fn a_written_file_replaces_its_segment_even_before_a_checkpoint_lists_it() {
     member.purge_early(member.kept().written_below()).expect("deleted");
     let log_start = member.log.physical_start();
     assert!(log_start.0 >= (SEGMENTS - 1) * SEGMENT, "{log_start}");
+    let error = member.manifest().expect_err("a backup would have neither the segments nor the files");
+    assert!(error.to_string().contains("next checkpoint"), "{error}");
     for seed in 0..8 {
         reference.assert_completes(member.fs.fork().power_cut(seed), &format!("power cut {seed}"));
     }
