@@ -26,6 +26,8 @@ const CONSUMER_PROCESS: u64 = 500_000;
 const BATCH: u32 = 4;
 /// Time for retention to stop and for the metrics, which are sampled each second, to follow.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Sends per second up to which the size limit of the `clock` fault holds a whole retention period.
+const RATE_WITHIN_LIMIT: u32 = 20;
 const SET_UP_ATTEMPTS: usize = 60;
 
 pub(super) const WORKLOAD: Workload = Workload {
@@ -85,9 +87,10 @@ impl Driver for Retain {
         self.keeps = leader.group.feature_level >= TOPIC_RETENTION
             && context.retention().is_some()
             && context.setting("retention.log_bytes_max").unwrap_or(0) == 0;
-        // Beside another workload's messages, the size limit deletes young ones.
+        // Beside another workload's messages or at a high rate, the size limit deletes young ones.
         let is_limit = |setting: &String| WORKLOAD.clock_settings.contains(&setting.as_str());
-        if context.cluster.is_shared && context.settings.cluster.settings.iter().any(is_limit) {
+        let is_busy = context.cluster.is_shared || context.settings.rate > RATE_WITHIN_LIMIT;
+        if is_busy && context.settings.cluster.settings.iter().any(is_limit) {
             return Ok(());
         }
         let seconds = WORKLOAD.settings.iter().find_map(|setting| setting.strip_prefix(RESERVED));

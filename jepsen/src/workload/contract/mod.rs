@@ -229,7 +229,7 @@ impl Worker for CaseRunner {
         if !self.is_violated && (self.passed == 0 || !self.case.needs.contains(&Need::Once)) {
             // Another pass without load would last until the messages of the retain workload have expired.
             match self.load.clone().filter(|_| self.passed > 0) {
-                Some(mut load) => drop(select(pin!(load.changed()), pin!(self.run(actor))).await),
+                Some(mut load) => _ = select(pin!(load.changed()), pin!(self.run(actor))).await,
                 None => self.run(actor).await,
             }
         }
