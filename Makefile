@@ -29,7 +29,7 @@ help:
 	@echo "make long [PART=]       three parts of up to an hour each: replication, soak, compatibility"
 	@echo "make matrices           runs the official clients and rewrites docs/reference/compatibility*.md"
 	@echo "make bench [ARGS=...]   measures RaftMQ beside NATS, RocketMQ and Kafka (options: bench/README.md)"
-	@echo "make bench-long         measures ten minutes of sustained load, and backlogs of 2 and 20 million messages"
+	@echo "make bench-long         measures ten minutes of sustained load, backlogs of 2 and 20 million messages, and kept files"
 	@echo "make setup              installs the dependencies of 'make test-all', or lists the missing ones"
 	@echo "make down               stops the clusters that 'make demo' or deploy/cluster.sh started here"
 

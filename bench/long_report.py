@@ -12,6 +12,8 @@ from report import Sample, facts, number, spread, table
 
 LATENCY_LIMIT = 2
 LEVEL_MEMORY_LIMIT = 1.1
+THINNING_LIMIT = 1.5
+START_DELAY_LIMIT_S = 5
 
 
 @dataclass(frozen=True)
@@ -65,8 +67,19 @@ def backlog_verdicts(runs: list[Sample]) -> list[Verdict]:
     return growth + [cold_reads(run) for run in runs]
 
 
+def thinning_verdict(runs: list[Sample]) -> Verdict:
+    ratio = median(median(map(p99, run["beside"])) / median(map(p99, run["alone"])) for run in runs)
+    return judge("p99 of sends while a segment is thinned, to without", ratio, THINNING_LIMIT, (one for run in runs for one in run["alone"] + run["beside"]))
+
+
+def start_verdict(run: Sample) -> Verdict:
+    delay_s = median(run["restarts_s"]) - median(run["empty_s"])
+    return judge(f"seconds that {run['files']:,} kept files add to a restart", delay_s, START_DELAY_LIMIT_S, [])
+
+
 def verdicts(results: dict[str, Any]) -> list[Verdict]:
-    return (sustained_verdicts(results["sustained"]) if results["sustained"] else []) + backlog_verdicts(results["backlog"])
+    found = (sustained_verdicts(results["sustained"]) if results["sustained"] else []) + backlog_verdicts(results["backlog"])
+    return found + [verdict(results[case]) for case, verdict in (("thinning", thinning_verdict), ("kept-files", start_verdict)) if results.get(case)]
 
 
 def verdict_table(results: dict[str, Any]) -> str:
@@ -95,4 +108,9 @@ def markdown(results: dict[str, Any]) -> str:
         sections += ["## Sustained load", f"Offered: {run['rate']:,} messages/s. Each broker purged at least {run['purged_mb']:,.0f} MB.", sustained_table(run)]
     if results["backlog"]:
         sections += ["## Backlog", backlog_table(results["backlog"])]
+    if runs := results.get("thinning"):
+        rows = [[number(run["copied_mb"]), number(run["copy_s"]), spread(map(p99, run["alone"])), spread(map(p99, run["beside"]))] for run in runs]
+        sections += ["## Thinning", table(["MB copied", "copy s", "send p99 ms", "the same during the copy"], rows)]
+    if run := results.get("kept-files"):
+        sections += ["## Kept files", table(["Kept files", "restart s"], [["0", spread(run["empty_s"])], [f"{run['files']:,}", spread(run["restarts_s"])]])]
     return "\n\n".join(sections) + "\n"

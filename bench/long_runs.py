@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures what a few seconds cannot show: sustained load, and a large backlog. See bench/README.md."""
+"""Measures what a few seconds cannot show: sustained load, a large backlog, and kept files. See bench/README.md."""
 
 import argparse
 import json
@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import backlog
@@ -15,11 +16,14 @@ import harness
 import long_report
 import sustained
 import systems
+import thinning
+
+CASES = ("sustained", "backlog", "thinning", "kept-files")
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--cases", type=harness.matching(("sustained", "backlog")), default="*", help="sustained or backlog (default: both)")
+    parser.add_argument("--cases", type=harness.matching(CASES), default="*", help=f"{', '.join(CASES)} (default: all)")
     parser.add_argument("--scale", type=harness.bounded(float, 0.005, 1), default=1, metavar="FACTOR",
                         help="scales times, message counts and the segment size, for a smoke test (default: %(default)s)")
     harness.add_directories(parser)
@@ -51,9 +55,17 @@ def benchmark(arguments: argparse.Namespace) -> None:
         for size in backlog.SIZES if "backlog" in arguments.cases else ():
             with started(arguments, "backlog") as (cluster, directory):
                 results["backlog"].append(backlog.run(cluster, directory, round(size * scale), scale))
+        if "thinning" in arguments.cases:
+            with started(arguments, "thinning", thinning.settings(scale)) as (cluster, directory):
+                results["thinning"] = thinning.beside_sends(cluster, directory, scale)
+        if "kept-files" in arguments.cases:
+            with harness.workspace(arguments, "kept-files") as (stack, on_disk):
+                directory = Path(stack.enter_context(TemporaryDirectory(dir=thinning.IN_MEMORY)))
+                cluster = systems.raftmq(systems.Site(stack, directory, arguments.bin, arguments.mqbench, 1, thinning.SMALL_SEGMENTS))
+                results["kept-files"] = thinning.starts(cluster, directory, on_disk, scale)
         results["run"]["complete"] = True
     finally:
-        if results["sustained"] or results["backlog"]:
+        if any(results.get(case) for case in CASES):
             write(arguments.out, results)
 
 

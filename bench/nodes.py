@@ -51,6 +51,10 @@ class Broker:
         wait_until(f"{self.name} to apply its log", lambda: applied(self.name) >= before, POLL_S)
         return age_seconds(self.pid())
 
+    def files(self, directory: str) -> list[Path]:
+        """Return the complete files in a directory of the broker group."""
+        return [file for file in self.home.glob(f"data/*/{directory}/*") if re.fullmatch(r"[\d-]+", file.name)]
+
     def evict_files(self) -> None:
         """Drop this broker's files from the page cache. Pages that it has mapped stay."""
         for directory, _, names in os.walk(self.home / "data"):

@@ -18,9 +18,13 @@ SEGMENT_MIB, SEGMENT_MIB_MIN = 1024, 16
 CLEAN_INTERVAL_MS, CLEAN_INTERVAL_MS_MIN = 10_000, 100
 
 
+def segment_size(scale: float) -> int:
+    return max(SEGMENT_MIB_MIN, round(SEGMENT_MIB * scale)) << 20
+
+
 def settings(scale: float) -> tuple[str, ...]:
     """Return the brokers' settings. At full scale, only the limit on the log differs from the defaults; it is the lowest allowed."""
-    segment = max(SEGMENT_MIB_MIN, round(SEGMENT_MIB * scale)) << 20
+    segment = segment_size(scale)
     interval = max(CLEAN_INTERVAL_MS_MIN, round(CLEAN_INTERVAL_MS * scale))
     return f"log.segment_size={segment}", f"retention.log_bytes_max={3 * segment}", f"retention.clean_interval_ms={interval}"
 

@@ -43,6 +43,8 @@ class Cluster:
     applied: Callable[[str], int] | None = None
     # Returns the leader and the term of each of RaftMQ's broker groups.
     leaders: Callable[[], list[tuple[str, int]]] = list
+    # Runs RaftMQ's mqadmin.
+    admin: Callable[..., str] | None = None
     # Runs deploy/cluster.sh on a cluster of RaftMQ.
     script: Callable[..., str] | None = None
     # The servers' JVMs. They are warmed up once, and frozen with SIGSTOP between their turns.
@@ -160,7 +162,8 @@ def raftmq(site: Site, *, secure: bool = False) -> Cluster:
     return Cluster([pids[f"b{i + 1}"] for i in NODES], driver, {"address": name_servers}, [pids[f"n{i + 1}"] for i in NODES],
                    create_topic=lambda topic: run(*mqadmin, "updateTopic", "-t", topic, "-r", QUEUES, "-w", QUEUES, env=admin),
                    grpc_address=follower_access_point(endpoints["CLIENTS"], leaders[0]), applied=applied,
-                   leaders=lambda: [(group["leader"], group["term"]) for group in broker_groups()], script=script)
+                   leaders=lambda: [(group["leader"], group["term"]) for group in broker_groups()], script=script,
+                   admin=partial(run, *mqadmin, env=admin))
 
 
 def bare(site: Site) -> Cluster:

@@ -3,7 +3,7 @@
 import unittest
 from collections.abc import Sequence
 
-from long_report import backlog_verdicts, markdown, sustained_verdicts
+from long_report import backlog_verdicts, markdown, sustained_verdicts, verdicts
 from report import Sample
 
 
@@ -49,3 +49,13 @@ class Backlog(unittest.TestCase):
     def test_reads_from_the_page_cache_do_not_count_as_cold(self) -> None:
         [verdict] = backlog_verdicts([backlog(2, disk_read_mb=0)])
         self.assertEqual(verdict.result, "incomplete: nothing was read from the disk")
+
+
+class KeptFiles(unittest.TestCase):
+    def test_thinning_and_starts_are_judged_by_their_medians(self) -> None:
+        for p99_ms, restart_s, expected in ((7.5, 6, ["met", "met"]), (8, 6.5, ["missed", "missed"])):
+            thinning = [{"alone": [sample()], "beside": [sample(beside)], "copied_mb": 400, "copy_s": 60} for beside in (1, p99_ms, 90)]
+            starts = {"files": 65_536, "empty_s": [1, 1, 9], "restarts_s": [0, restart_s, 20]}
+            results = {"run": {}, "sustained": None, "backlog": [], "thinning": thinning, "kept-files": starts}
+            self.assertEqual([verdict.result for verdict in verdicts(results)], expected)
+            self.assertIn("| 65,536 |", markdown(results))
