@@ -12,7 +12,7 @@
 //! - A checkpoint lists the current files and the floor, and is taken only while no file is pending.
 //! - A file is deleted only once no retained checkpoint lists it, and a segment once all of them have a floor above it.
 //! - A file gets its name only after it has been synced and read back.
-//! - A full disk may lose a segment as soon as its file is written, so a file that is newer than the checkpoints survives a restart.
+//! - On a full disk, a segment may be deleted as soon as its file is written, so a file that no checkpoint lists yet survives a restart.
 //! - An item that the current files should have is never reported as absent.
 
 mod file;

@@ -17,7 +17,7 @@ use crate::model::BrokerError;
 use crate::state::{RecordPin, SealedSegment, StateView};
 
 /// Percentage of the log that pinned records may keep from being purged before they are relocated, while the disks
-/// have budget.
+/// have free space.
 const PINNED_PERCENT: u64 = 20;
 /// Maximum percentage of live bytes. Relocating denser segments frees little and copies records repeatedly.
 const LIVE_PERCENT_MAX: u64 = 50;
