@@ -250,10 +250,17 @@ impl StateStore {
         let directory = Path::new(self.dir.file_name()?);
         let checkpoint = path_of(directory, newest.applied);
         let guard = self.pins.acquire(newest.applied.index);
-        let mut pin =
-            CheckpointPin::new(newest.applied, newest.record, membership.clone(), list, &checkpoint, guard);
-        pin.floor = pin.floor.or_else(|| self.kept_files().map(KeptFiles::purged));
-        Some(pin)
+        let floor =
+            list.kept.as_ref().map(|kept| kept.floor.0).or_else(|| self.kept_files().map(KeptFiles::purged));
+        Some(CheckpointPin::new(
+            newest.applied,
+            newest.record,
+            membership.clone(),
+            list,
+            floor,
+            &checkpoint,
+            guard,
+        ))
     }
 
     /// Rejects a log or vote older than the newest checkpoint record, and a gap between the state and the

@@ -126,6 +126,13 @@ impl Worker {
         }
     }
 
+    /// Returns a function that pauses when a pause is due.
+    fn pacer(&self) -> impl Fn() {
+        let (pace, started) = (Pace::start(), Instant::now());
+        let is_urgent = move || self.kept.is_urgent() || started.elapsed() >= PACED_MAX;
+        move || pace.step_with(|| if is_urgent() { Duration::ZERO } else { PAUSE })
+    }
+
     /// Attempts each pending file once, and returns the first error.
     fn write_pending(&self) -> Option<StoreError> {
         let pending = {
@@ -133,10 +140,7 @@ impl Worker {
             jobs.retain(|_, (name, _)| self.kept.is_pending(*name));
             Vec::from_iter(jobs.values().cloned())
         };
-        let (mut files, mut failure) = (0, None);
-        let (pace, started) = (Pace::start(), Instant::now());
-        let is_urgent = || self.kept.is_urgent() || started.elapsed() >= PACED_MAX;
-        let step = || pace.step_with(|| if is_urgent() { Duration::ZERO } else { PAUSE });
+        let (mut files, mut failure, step) = (0, None, self.pacer());
         for (name, contents) in pending {
             match self.write(name, &contents, &step) {
                 Ok(()) => files += 1,
@@ -158,13 +162,14 @@ impl Worker {
 
     /// Indexes the files that need it, and returns the first error. A new file comes first, since checkpoints wait for it.
     fn index_files(&self, has_failed_write: bool) -> Option<StoreError> {
-        let (mut from, mut failure) = (LogOffset(0), None);
+        let (mut from, mut failure, step) = (LogOffset(0), None, self.pacer());
         while let Some(segment) = self
             .kept
             .next_unindexed(from)
             .filter(|_| has_failed_write && !self.kept.lacks_space() || self.kept.is_complete())
         {
             let indexed = self.kept.index(segment, &|offset, item, found| {
+                step();
                 self.kept.version().ok_or(StoreError::Stopped)?;
                 self.keys.add((item.kind, item.flags, &item.body), offset, item.store_time, found)
             });

@@ -136,7 +136,7 @@ impl Recovery {
         }
         if self.missing_segments > 0 {
             lines.push(format!(
-                "it has no kept file for {} of its deleted segments: the messages that are still needed in those are lost",
+                "it has no kept file for {} of its deleted segments: messages in those may be lost",
                 self.missing_segments
             ));
         }

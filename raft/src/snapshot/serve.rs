@@ -102,19 +102,24 @@ pub(crate) fn manifest(
     })
 }
 
-/// Fills the pauses between parts with empty ones, for as long as `renew` succeeds.
+/// Fills the pauses between parts with empty ones, for as long as `renew` succeeds. Then it ends with an error.
 fn with_keep_alives(
     parts: mpsc::Receiver<Result<wire::SnapshotPart, Status>>,
     interval: Duration,
     renew: impl Fn() -> bool + Send + 'static,
 ) -> impl Stream<Item = Result<wire::SnapshotPart, Status>> + Send + 'static {
-    futures::stream::unfold((parts, renew, 0), move |(mut parts, renew, sent)| async move {
+    futures::stream::unfold(Some((parts, renew, 0)), move |state| async move {
+        let (mut parts, renew, sent) = state?;
         match tokio::time::timeout(interval, parts.recv()).await {
-            Ok(part) => Some((part?, (parts, renew, 0))),
+            Ok(part) => Some((part?, Some((parts, renew, 0)))),
             Err(_) if sent < KEEP_ALIVES_MAX && renew() => {
-                Some((Ok(wire::SnapshotPart::default()), (parts, renew, sent + 1)))
+                Some((Ok(wire::SnapshotPart::default()), Some((parts, renew, sent + 1))))
             }
-            Err(_) => None,
+            Err(_) => {
+                let waited = interval * (sent + 1);
+                let text = format!("the snapshot expired after {waited:?} spent on the checksum of one file");
+                Some((Err(Status::unavailable(text)), None))
+            }
         }
     })
 }
@@ -192,6 +197,8 @@ mod tests {
         assert!(parts.next().await.is_some_and(|part| part.is_ok_and(|part| !part.complete)));
         sender.send(Ok(wire::SnapshotPart { complete: true, ..Default::default() })).await.expect("sent");
         assert!(parts.next().await.is_some_and(|part| part.is_ok_and(|part| part.complete)));
-        assert_eq!(parts.count().await, KEEP_ALIVES_MAX as usize);
+        let rest: Vec<_> = parts.collect().await;
+        assert_eq!(rest.iter().position(Result::is_err), Some(KEEP_ALIVES_MAX as usize));
+        assert_eq!(rest.len(), KEEP_ALIVES_MAX as usize + 1);
     }
 }

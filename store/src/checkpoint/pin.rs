@@ -77,6 +77,7 @@ impl CheckpointPin {
         record: CheckpointRecord,
         membership: Vec<u8>,
         list: &FileList,
+        floor: Option<crate::LogOffset>,
         checkpoint: &Path,
         guard: PinGuard,
     ) -> Self {
@@ -98,7 +99,6 @@ impl CheckpointPin {
             len: file.len,
             crc: Some(file.crc),
         }));
-        let floor = list.kept.as_ref().map(|kept| kept.floor.0);
         Self { applied, membership, record, files, floor, _guard: guard }
     }
 

@@ -110,6 +110,7 @@ impl KeptFiles {
             if !table.unindexed.contains(&segment) {
                 return Ok(Some(file));
             }
+            table.is_awaited = true;
             self.0.changed.wait_until(&mut table, deadline);
         }
     }

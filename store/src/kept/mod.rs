@@ -114,8 +114,8 @@ struct Table {
     /// Counts the events that may give the writer work.
     version: u64,
     lacks_space: bool,
-    is_disk_filling: bool,
-    /// A verification waits for a pending file.
+    is_about_to_reject: bool,
+    /// A verification waits for a pending file, or a query for a key index.
     is_awaited: bool,
     closed: bool,
 }
@@ -136,7 +136,6 @@ impl Table {
         self.obsolete.extend(self.files.remove(&segment).map(|old| (old.name, old.len)));
         self.pending.remove(&segment);
         self.lacks_space &= !self.pending.is_empty();
-        self.is_awaited &= !self.pending.is_empty();
         self.repairs.remove(&segment);
         self.unindexed.remove(&segment);
         self.seconds.remove(&segment);
@@ -219,7 +218,9 @@ impl KeptFiles {
         let mut table = self.0.table.lock();
         table.version += 1;
         self.0.changed.notify_all();
-        change(&mut table)
+        let result = change(&mut table);
+        table.is_awaited &= !table.pending.is_empty() || !table.unindexed.is_empty();
+        result
     }
 
     /// Records that nothing below `floor` is needed, in a group that has never been thinned.
@@ -354,16 +355,16 @@ impl KeptFiles {
         self.0.table.lock().lacks_space
     }
 
-    /// Records whether the disk is about to reject sends.
-    pub fn set_disk_filling(&self, is_filling: bool) {
-        self.0.table.lock().is_disk_filling = is_filling;
+    /// Records whether the group is about to reject sends for lack of disk space.
+    pub fn set_about_to_reject(&self, is_about_to_reject: bool) {
+        self.0.table.lock().is_about_to_reject = is_about_to_reject;
     }
 
-    /// Returns whether the pending files must be written at full speed.
+    /// Returns whether files must be written and indexed at full speed.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         let table = self.0.table.lock();
-        table.is_disk_filling || table.is_awaited || table.closed
+        table.is_about_to_reject || table.is_awaited || table.closed
     }
 
     fn create(&self, name: KeptName, extension: &str) -> Result<Arc<dyn File>> {

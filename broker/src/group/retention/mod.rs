@@ -186,9 +186,12 @@ impl Retention {
                 log.set_needs_space(policy::needs_space(&self.disk, group.disk.used_percent()));
             }
             if let Ok(open) = group.open() {
-                let is_urgent =
-                    policy::is_about_to_reject(&self.disk, self.used_percent(&group, &group.raft.status()));
-                open.view.shared().records.kept.set_disk_filling(is_urgent);
+                let used = self.used_percent(&group, &group.raft.status());
+                open.view
+                    .shared()
+                    .records
+                    .kept
+                    .set_about_to_reject(policy::is_about_to_reject(&self.disk, used));
             }
             let current = group.stored_settings();
             if current != stored {

@@ -145,6 +145,13 @@ impl Reference {
         (Self { disk, start, needed, files: member.files() }, member)
     }
 
+    fn member_before_rewrite(&self) -> Member {
+        let mut member = Member::open(self.disk.fork()).expect("opens");
+        member.frame(&[trim_settled(SEGMENTS), member.thin_all()], false).expect("applied");
+        member.settle().expect("checkpoints");
+        member
+    }
+
     fn assert_completes(&self, disk: CrashingFs, context: &str) {
         let mut member = Member::open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
         assert_eq!(member.needed(FIRST_RUN), self.needed, "{context}");
@@ -232,9 +239,7 @@ fn a_full_disk_at_any_write_of_a_kept_file_only_delays_it() {
 #[test]
 fn a_power_cut_at_any_file_operation_of_an_install_loses_nothing() {
     let (reference, source) = Reference::new();
-    let mut behind = Member::open(reference.disk.fork()).expect("opens");
-    behind.frame(&[trim_settled(SEGMENTS), behind.thin_all()], false).expect("applied");
-    behind.settle().expect("checkpoints");
+    let behind = reference.member_before_rewrite();
     for step in 0.. {
         let fs = behind.fs.fork();
         fs.fail(Failure::ForEver(step));
@@ -265,6 +270,20 @@ fn a_kept_file_leaves_the_last_free_space_to_the_log() {
     }
     member.frame(&[time(0)], false).expect("the log has space");
     assert_eq!((member.files(), member.needed(FIRST_RUN)), (Vec::new(), reference.needed));
+}
+
+#[test]
+fn a_fetch_and_a_key_index_leave_the_last_free_space_to_the_log() {
+    let (_, member) = Reference::new();
+    let (kept, name) = (member.kept(), member.files()[0].name);
+    let chunk = kept.chunk(name, 0).expect("read");
+    let fetch = || kept.receive(name).and_then(|mut copy| copy.write(&chunk));
+    member.fs.set_capacity(1 << 30, 0);
+    fetch().expect("enough space");
+    let used = member.fs.space(DIR.as_ref()).expect("measured").used;
+    member.fs.set_capacity(used + 8 * SEGMENT, 0);
+    assert!(fetch().is_err_and(|error| error.is_no_space()));
+    assert!(kept.index(name.segment, &|_, _, _| Ok(())).is_err_and(|error| error.is_no_space()));
 }
 
 #[test]
@@ -301,9 +320,7 @@ fn a_written_file_replaces_its_segment_even_before_a_checkpoint_lists_it() {
 #[test]
 fn replaced_generations_make_room_for_a_snapshot() {
     let (reference, source) = Reference::new();
-    let mut behind = Member::open(reference.disk.fork()).expect("opens");
-    behind.frame(&[trim_settled(SEGMENTS), behind.thin_all()], false).expect("applied");
-    behind.settle().expect("checkpoints");
+    let behind = reference.member_before_rewrite();
     let files_after = |member: &Member, replaced| {
         member.kept().discard_for(&source.manifest().expect("a manifest"), replaced).expect("deleted");
         member.fs.read_dir(&Path::new(DIR).join("kept")).expect("listed").len() as u64
