@@ -31,8 +31,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Leaves a copy about a tenth of a core and of the disk's time.
 const PAUSE: Duration = Duration::from_micros(4_500);
-/// Checkpoints wait for the files, so the copies then go on without pauses.
-const PACED_MAX: Duration = Duration::from_secs(180);
+/// Checkpoints wait for the files, and a backup waits 120 s for a checkpoint, so the copies then go on without pauses.
+const PACED_MAX: Duration = Duration::from_secs(90);
 
 /// What survives of a segment.
 #[derive(Debug, Default)]
@@ -116,8 +116,11 @@ struct Worker {
 
 impl Worker {
     fn run(&self) {
+        let mut pending_since = None;
         while let Some(version) = self.kept.version() {
-            let unwritten = self.write_pending();
+            let since = pending_since.unwrap_or_else(Instant::now);
+            let unwritten = self.write_pending(since);
+            pending_since = (!self.kept.is_complete()).then_some(since);
             self.health.record(WRITE, None, unwritten.as_ref());
             let unindexed = self.index_files(unwritten.is_some());
             self.health.record(INDEX, None, unindexed.as_ref());
@@ -126,25 +129,27 @@ impl Worker {
         }
     }
 
-    /// Returns a function that pauses when a pause is due.
-    fn pacer(&self) -> impl Fn() {
-        let (pace, started) = (Pace::start(), Instant::now());
-        let is_urgent = move || self.kept.is_urgent() || started.elapsed() >= PACED_MAX;
+    /// Returns a function that pauses when a pause is due, unless the work that began at `since` has become urgent.
+    fn pacer(&self, since: Instant, is_in_the_way: impl Fn() -> bool) -> impl Fn() {
+        let is_urgent = move || self.kept.is_urgent() || since.elapsed() >= PACED_MAX || is_in_the_way();
+        let pace = Pace::start();
         move || pace.step_with(|| if is_urgent() { Duration::ZERO } else { PAUSE })
     }
 
     /// Attempts each pending file once, and returns the first error.
-    fn write_pending(&self) -> Option<StoreError> {
+    fn write_pending(&self, since: Instant) -> Option<StoreError> {
         let pending = {
             let mut jobs = self.jobs.lock();
             jobs.retain(|_, (name, _)| self.kept.is_pending(*name));
             Vec::from_iter(jobs.values().cloned())
         };
-        let (mut files, mut failure, step) = (0, None, self.pacer());
+        let (mut files, mut failure, step) = (0, None, self.pacer(since, || false));
         for (name, contents) in pending {
             match self.write(name, &contents, &step) {
                 Ok(()) => files += 1,
                 Err(StoreError::Stopped) => {}
+                // Its source may be a later generation by now.
+                Err(_) if !self.kept.is_pending(name) => {}
                 Err(error) => {
                     // Its source may be corrupt, or was deleted when the disk was full.
                     if !error.is_no_space() {
@@ -162,7 +167,8 @@ impl Worker {
 
     /// Indexes the files that need it, and returns the first error. A new file comes first, since checkpoints wait for it.
     fn index_files(&self, has_failed_write: bool) -> Option<StoreError> {
-        let (mut from, mut failure, step) = (LogOffset(0), None, self.pacer());
+        let (mut from, mut failure) = (LogOffset(0), None);
+        let step = self.pacer(Instant::now(), || !self.kept.is_complete());
         while let Some(segment) = self
             .kept
             .next_unindexed(from)

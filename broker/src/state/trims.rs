@@ -17,6 +17,32 @@ pub(crate) struct Trims {
     pub queues: BTreeMap<QueueId, (LogOffset, QueueOffset)>,
     /// The highest offset up to which any rule applies.
     pub reach: LogOffset,
+    /// The number of dropped runs, by the end of their segment.
+    pub runs: BTreeMap<LogOffset, u64>,
+}
+
+impl Trims {
+    /// Splits their command into several that drop about `runs_max` runs each, oldest first. Returns none if nothing is dropped.
+    pub(crate) fn steps(&self, command: TrimAllCommand, runs_max: u64) -> Vec<TrimAllCommand> {
+        let (mut steps, mut count) = (Vec::new(), 0);
+        for (end, runs) in self.runs.iter().rev() {
+            if steps.is_empty() {
+                steps.push(command);
+            } else if count + runs > runs_max {
+                count = 0;
+                steps.push(TrimAllCommand {
+                    all_below: command.all_below.min(end.0),
+                    settled_below: command.settled_below.min(end.0),
+                    expired_below: command.expired_below.min(end.0),
+                    own_retention_below: command.own_retention_below.min(end.0),
+                    ..command
+                });
+            }
+            count += runs;
+        }
+        steps.reverse();
+        steps
+    }
 }
 
 impl Shared {
@@ -69,9 +95,11 @@ impl Shared {
                     .map_or(0, |needs| needs.of(&topic, queue, min).offset);
                 runs.scan(queue, range, &mut |run, _| {
                     let is_dropped = run.segment < forced || run.next.0 <= needed;
-                    trims
-                        .queues
-                        .extend(is_dropped.then_some((queue, (LogOffset(run.segment.0 + size), run.next))));
+                    if is_dropped {
+                        let end = LogOffset(run.segment.0 + size);
+                        trims.queues.insert(queue, (end, run.next));
+                        *trims.runs.entry(end).or_default() += 1;
+                    }
                     is_dropped
                 })?;
             }
@@ -84,5 +112,28 @@ impl Shared {
             0 if topic.name.starts_with(DEAD_LETTER_PREFIX) => command.dead_letter_reserved_s,
             seconds => seconds,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_runs_are_dropped_in_steps_that_end_with_the_whole_command() {
+        let command = TrimAllCommand {
+            all_below: 15,
+            expired_below: 90,
+            own_retention_below: 99,
+            ..Default::default()
+        };
+        let runs = [(10, 4), (20, 4), (30, 11), (40, 5), (50, 5)].map(|(end, runs)| (LogOffset(end), runs));
+        let trims = Trims { runs: runs.into(), ..Trims::default() };
+        let bounds = |step: &TrimAllCommand| (step.all_below, step.expired_below, step.own_retention_below);
+        assert_eq!(
+            Vec::from_iter(trims.steps(command, 10).iter().map(bounds)),
+            [(15, 20, 20), (15, 30, 30), (15, 90, 99)]
+        );
+        assert_eq!((trims.steps(command, 29), Trims::default().steps(command, 10)), (vec![command], vec![]));
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use mq_broker::Config;
 use mq_protocol::cluster::{
-    DeleteExpiredCommitLogRequest, DeleteTopicRequest, GetStatusRequest, GetStatusResponse,
-    TransferLeadershipRequest,
+    DeleteExpiredCommitLogRequest, DeleteTopicRequest, GetStatusRequest, GetStatusResponse, Setting,
+    TransferLeadershipRequest, UpdateSettingsRequest,
 };
 use mq_protocol::v2;
 use mq_timing::{DEADLINE, speed_bound};
@@ -22,7 +22,7 @@ use crate::support::{
     Client, OK, admin, admin_request, cluster, code, dev_config, digests, message, put_group, put_topic,
     receive_and_hold, retained, stable_leader, test_permit, wait_until,
 };
-use crate::thinning::{Shared, bytes_on_disk};
+use crate::thinning::{Shared, bytes_on_disk, skipped};
 
 /// Fills the volume, but not the headroom. Free space is measured before each write, because the broker writes too.
 fn fill(volume: &Path) {
@@ -451,6 +451,41 @@ async fn a_member_replays_many_thinnings_on_a_full_volume() {
     other.signal(Signal::CONT);
     volumes.assert_equal_replicas().await;
     shared.assert_side_arrives_in_order().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root or user namespaces"]
+async fn a_backup_from_a_full_follower_does_not_cost_the_backlog() {
+    let volumes = Volumes::start([256, 256, 64], 85).await;
+    let (large, small) = (&volumes.configs[0], &volumes.configs[2]);
+    let mut shared = Shared::new(large).await;
+    transfer_to(large, 1).await;
+    let operator =
+        mq_client::Client::builder().brokers([large.api_listen.clone()]).build().expect("a client").admin();
+    let settings = vec![Setting { key: "retention.when_full".into(), value: Some("delete".into()) }];
+    let request = UpdateSettingsRequest { settings, ..Default::default() };
+    operator.update_settings(&large.api_listen, request).await.expect("stored");
+    let mut fill_to = async |percent| {
+        while node_status(small).await.disk_used_percent < percent {
+            assert_eq!(shared.send_side(BODY).await, OK);
+            wait_until_measured(small, &volumes.running[2].1).await;
+        }
+    };
+    fill_to(83).await;
+    let mut backup = operator.copy_group(&small.api_listen, Some("broker-a")).await.expect("a stream");
+    while backup.next_response().await.expect("a response").bytes_expected == 0 {}
+    fill_to(86).await;
+    wait_until("the leader has deleted segments", async || status(large).await.log_start > 0).await;
+    // Several passes.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(status(small).await.log_start, 0, "the backup keeps its segments");
+    drop(backup);
+    wait_until("the follower has deleted them", async || status(small).await.log_start > 0).await;
+    let dropped = skipped(large, "stopped").await;
+    assert!(
+        (1..=(10 << 20) / BODY as u64).contains(&dropped),
+        "{dropped} messages are more than ten segments"
+    );
 }
 
 /// The small member deletes its segments before it has thinned them, and must fetch the kept files.

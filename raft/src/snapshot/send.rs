@@ -126,7 +126,13 @@ async fn try_send(
         let membership = pin.membership.clone().into();
         return install(cx, target, &peer, wire::InstallSnapshotRequest { membership, ..request }).await;
     }
-    let offer = serve::offer(cx, offers::Receiver::Member(target), pin).await?;
+    let offer = serve::offer(cx, offers::Receiver::Member(target), pin).await.map_err(|status| {
+        match status.code() {
+            // Other transfers are running.
+            tonic::Code::ResourceExhausted => status.into(),
+            _ => SendError::Broken(status.message().to_owned()),
+        }
+    })?;
     tracing::info!(%group, target, %snapshot, "sending a snapshot");
     let request = wire::InstallSnapshotRequest { offer: offer.number, ..request };
     let installed = install(cx, target, &peer, request).await;

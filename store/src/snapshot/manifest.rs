@@ -48,7 +48,8 @@ impl Manifest {
     pub fn for_checkpoint(log: &CommitLog, pin: &CheckpointPin) -> Result<Self> {
         let segments = log.outline(pin.applied.index)?;
         if pin.floor.zip(segments.first()).is_some_and(|(floor, first)| first.base > floor) {
-            let text = "its segments were deleted to free a full disk; retry after the next checkpoint";
+            let text = "its segments were deleted to free a full disk; retry after the next checkpoint, or enlarge this member's disk \
+                        if a kept file does not fit";
             let error = std::io::Error::new(std::io::ErrorKind::NotFound, text);
             return Err(StoreError::io("transfer", Path::new(&checkpoint_dir_name(pin.applied)), error));
         }

@@ -43,10 +43,28 @@ impl DiskReport {
 struct MemberProgress {
     applied: LogIndex,
     log_start: LogOffset,
+    log_end: LogOffset,
     kept_bytes: u64,
     /// Whether it belongs to this node's incarnation of the group, and runs.
     is_peer: bool,
     active_at: Instant,
+}
+
+/// What a member has yet to delete. It changes when the deletion makes progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Undeleted {
+    /// Purged segments, from this offset on.
+    Segments(LogOffset),
+    /// Replaced kept files, which are among this many bytes.
+    KeptFiles(u64),
+}
+
+/// The disk of another member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemberDisk<'a> {
+    pub node: &'a str,
+    pub used_percent: u64,
+    pub undeleted: Option<Undeleted>,
 }
 
 /// The latest status of the other members. Entries are removed when a node is no longer a member.
@@ -88,22 +106,32 @@ impl MemberMonitor {
         active.min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// Returns whether this member or a reachable one still has segments below `floor`, or more than `kept_bytes`.
-    pub(crate) fn any_has_more(&self, status: &GroupStatusView, floor: LogOffset, kept_bytes: u64) -> bool {
-        let has_more = |(_, progress): (_, MemberProgress)| {
-            progress.log_start < floor || progress.kept_bytes > kept_bytes
-        };
-        status.log_start < floor || self.reachable(status).any(has_more)
+    /// Returns the disks of the reachable members, given the floor and the bytes of kept files that they should have.
+    pub(crate) fn disks<'a>(
+        &'a self,
+        status: &'a GroupStatusView,
+        floor: LogOffset,
+        kept_bytes: u64,
+    ) -> impl Iterator<Item = MemberDisk<'a>> {
+        self.reachable(status).map(move |(member, report, progress)| {
+            let undeleted = match progress.log_start < floor {
+                true => Some(Undeleted::Segments(progress.log_start)),
+                false => {
+                    (progress.kept_bytes > kept_bytes).then_some(Undeleted::KeptFiles(progress.kept_bytes))
+                }
+            };
+            MemberDisk { node: &member.node, used_percent: report.used_percent, undeleted }
+        })
     }
 
     fn reachable<'a>(
         &'a self,
         status: &'a GroupStatusView,
-    ) -> impl Iterator<Item = (DiskReport, MemberProgress)> + 'a {
+    ) -> impl Iterator<Item = (&'a MemberView, DiskReport, MemberProgress)> + 'a {
         let reports = peers(status).filter_map(|member| {
-            Some((self.fresh_report(member)?, self.progress(&status.group, &member.api_address)))
+            Some((member, self.fresh_report(member)?, self.progress(&status.group, &member.api_address)))
         });
-        reports.filter(|(_, progress)| progress.is_peer)
+        reports.filter(|(_, _, progress)| progress.is_peer)
     }
 
     /// Purges the applied segments that other members have already purged, or whose kept files this one has. A member with an
@@ -111,7 +139,7 @@ impl MemberMonitor {
     /// one that replays many thinnings takes no checkpoint between them.
     fn follow_retention_floor(&self, group: &BrokerGroup, status: &GroupStatusView) {
         let others = Vec::from_iter(self.reachable(status));
-        let lacks_snapshot_space = others.iter().any(|(disk, other)| {
+        let lacks_snapshot_space = others.iter().any(|(_, disk, other)| {
             other.log_start > status.log_end
                 && disk.used_percent + group.disk.used_percent() >= group.disk.refuse_percent()
         });
@@ -122,7 +150,7 @@ impl MemberMonitor {
         {
             return;
         }
-        let below = safe_start(others.iter().map(|(_, other)| (other.log_start, other.kept_bytes)))
+        let below = safe_start(others.iter().map(|(_, _, other)| (other.log_start, other.kept_bytes)))
             .max(open.view.shared().records.kept.written_below());
         let (sealed, floor) = (open.view.sealed_segments(), open.view.floor());
         match sealed.iter().rfind(|segment| segment.end <= below) {
@@ -140,6 +168,7 @@ impl MemberMonitor {
         progress.unwrap_or(MemberProgress {
             applied: LogIndex(0),
             log_start: LogOffset(0),
+            log_end: LogOffset(0),
             kept_bytes: 0,
             is_peer: false,
             active_at: self.started_at,
@@ -156,14 +185,18 @@ impl MemberMonitor {
         peers(status).filter_map(|member| Some(self.fresh_report(member)?.used_percent)).max().unwrap_or(0)
     }
 
-    /// Returns the least free space among the other members that accept entries, once they have `kept_bytes` too. A member that does
-    /// not report it is taken to have a disk of `size` bytes.
+    /// Returns the least free space among the other members that will apply the next entry, once they have `kept_bytes` too. A member
+    /// that does not report it is taken to have a disk of `size` bytes.
     pub(crate) fn min_free_bytes(&self, status: &GroupStatusView, size: u64, kept_bytes: u64) -> Option<u64> {
-        let free = |(report, progress): (DiskReport, MemberProgress)| {
+        let free = |(_, report, progress): (_, DiskReport, MemberProgress)| {
             let free = report.free_bytes.unwrap_or(size / 100 * 100_u64.saturating_sub(report.used_percent));
             free.saturating_sub(kept_bytes.saturating_sub(progress.kept_bytes))
         };
-        self.reachable(status).filter(|(report, _)| !report.exhausted).map(free).min()
+        let members = self.reachable(status);
+        members
+            .filter(|(_, report, progress)| !report.exhausted && progress.log_end >= status.log_start)
+            .map(free)
+            .min()
     }
 
     /// Returns how many voters that are not full are missing for a quorum. An unreachable voter counts as not
@@ -248,11 +281,12 @@ impl MemberMonitor {
             let (applied, mut members) = (LogIndex(remote.applied_index), self.progress.lock());
             let is_peer =
                 remote.group_uuid == group.raft.uuid() && remote.state != GroupState::Stopped.as_str();
-            let (log_start, kept_bytes) = (LogOffset(remote.log_start), remote.kept_bytes);
-            let new = MemberProgress { applied, log_start, kept_bytes, is_peer, active_at: self.started_at };
+            let (log_start, log_end) = (LogOffset(remote.log_start), LogOffset(remote.log_end));
+            let (kept_bytes, active_at) = (remote.kept_bytes, self.started_at);
+            let new = MemberProgress { applied, log_start, log_end, kept_bytes, is_peer, active_at };
             let progress = members.entry((remote.group, address.clone())).or_insert(new);
-            (progress.log_start, progress.kept_bytes, progress.is_peer) = (log_start, kept_bytes, is_peer);
-            let previous = std::mem::replace(&mut progress.applied, applied);
+            let previous =
+                std::mem::replace(progress, MemberProgress { active_at: progress.active_at, ..new }).applied;
             if remote.state != GroupState::Stopped.as_str() && !report.exhausted {
                 progress.active_at = report.received_at;
             }
@@ -334,6 +368,24 @@ mod tests {
         };
         assert_eq!([start(&[]), start(&[(9, 0)]), start(&[(9, 1)])], [0, 9, 0]);
         assert_eq!([start(&[(5, 1), (9, 1)]), start(&[(5, 1), (9, 0)]), start(&[(0, 0), (9, 1)])], [5, 9, 0]);
+    }
+
+    #[test]
+    fn a_member_that_needs_a_snapshot_does_not_limit_the_copies() {
+        let monitor = monitor(&[("n2", 40), ("n3", 70)]);
+        for (address, log_end, kept_bytes) in [("n2", 900, 50), ("n3", 100, 30)] {
+            let (log_end, unknown) = (LogOffset(log_end), monitor.progress("", address));
+            let progress = MemberProgress { log_end, kept_bytes, is_peer: true, ..unknown };
+            monitor.progress.lock().insert((String::new(), address.to_owned()), progress);
+        }
+        let free = |start| {
+            monitor.min_free_bytes(&GroupStatusView { log_start: LogOffset(start), ..status() }, 100, 50)
+        };
+        assert_eq!(
+            [free(100), free(200)],
+            [Some(10), Some(60)],
+            "it must write 20 bytes unless it gets a snapshot"
+        );
     }
 
     #[test]

@@ -9,7 +9,6 @@ mod relocate;
 mod thin;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,12 +19,12 @@ use mq_protocol::health::{Check, Finding};
 use mq_protocol::{command, feature_level};
 use mq_raft::{GroupStatusView, Proposed};
 use mq_runtime::ticks;
-use mq_store::{EncodedItem, LogOffset, Term};
+use mq_store::{EncodedItem, Term};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{BrokerConfig, DiskSection, RetentionSection, WhenFull};
-use crate::group::disk::members::MemberMonitor;
+use crate::group::disk::members::{MemberDisk, MemberMonitor, Undeleted};
 use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command};
 use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
@@ -131,11 +130,12 @@ pub(crate) trait SubscriptionSource: Send + Sync {
     ) -> BoxFuture<'a, bool>;
 }
 
-/// The purged part of a log, and the bytes of its kept files.
-type Undeleted = (Range<LogOffset>, u64);
+/// What each node was last seen to have left of a group, and since when.
+type Deletions = BTreeMap<String, (Undeleted, Instant)>;
 
 /// Applies the retention policy to the groups that this node leads.
 pub(crate) struct Retention {
+    node: String,
     disk: DiskSection,
     /// The number of broker groups that share the disk.
     groups: u64,
@@ -143,8 +143,8 @@ pub(crate) struct Retention {
     subscriptions: Arc<dyn SubscriptionSource>,
     /// What kept the last pass of each group from freeing a nearly full disk, or will keep a later one.
     blocked: Mutex<BTreeMap<String, (Term, String)>>,
-    /// What this node was last seen to have of each group, and since when.
-    undeleted: Mutex<BTreeMap<String, (Undeleted, Instant)>>,
+    /// By group.
+    deletions: Mutex<BTreeMap<String, Deletions>>,
 }
 
 impl Retention {
@@ -155,7 +155,8 @@ impl Retention {
             members: Arc::default(),
             subscriptions,
             blocked: Mutex::default(),
-            undeleted: Mutex::default(),
+            node: config.node.clone(),
+            deletions: Mutex::default(),
         }
     }
 
@@ -225,6 +226,9 @@ impl Retention {
                     last_pass = None;
                     Ok(())
                 }
+                Some(Err(PassError::Kept(NOT_DELETED | NO_SPACE_YET))) => {
+                    self.advance_checkpoints(pass).await
+                }
                 Some(Err(PassError::Kept(_) | PassError::Blocked(_))) => {
                     // Measuring a long log that is mostly needed must not take a core for good.
                     if started.elapsed() >= SLOW_PASS {
@@ -242,15 +246,29 @@ impl Retention {
     /// sends may write nothing else that would cause one.
     async fn advance_checkpoints(&self, pass: Pass<'_>) -> Result<(), BrokerError> {
         let (view, status) = (&pass.group.open()?.view, pass.group.raft.status());
-        let shared = view.shared();
-        let is_thinned = shared.retained.read().is_thinned();
+        let is_thinned = view.shared().retained.read().is_thinned();
         if (is_thinned || policy::is_filling(&self.disk, self.used_percent(pass.group, &status)))
-            && (!shared.records.kept.is_settled()
-                || self.members.any_has_more(&status, view.floor().offset, view.kept_bytes()))
+            && self.disks(pass.group, view, &status).any(|disk| disk.undeleted.is_some())
         {
             pass.propose(vec![time_item(view.due_time())]).await?;
         }
         Ok(())
+    }
+
+    /// Returns the disks of this member and of the reachable ones.
+    fn disks<'a>(
+        &'a self,
+        group: &BrokerGroup,
+        view: &StateView,
+        status: &'a GroupStatusView,
+    ) -> impl Iterator<Item = MemberDisk<'a>> + use<'a> {
+        let (floor, kept_bytes) = (view.floor().offset, view.kept_bytes());
+        let undeleted = match status.log_start < floor {
+            true => Some(Undeleted::Segments(status.log_start)),
+            false => (!view.shared().records.kept.is_settled()).then_some(Undeleted::KeptFiles(kept_bytes)),
+        };
+        let own = MemberDisk { node: &self.node, used_percent: group.disk.used_percent(), undeleted };
+        std::iter::once(own).chain(self.members.disks(status, floor, kept_bytes))
     }
 
     /// Returns the highest disk usage among the reachable members.
@@ -282,7 +300,9 @@ impl Retention {
             false => self.purge(pass).await,
         };
         let used = self.used_percent(group, &status);
+        let overdue = self.overdue_deletion(group);
         let cause = match &result {
+            _ if overdue.is_some() => overdue,
             Err(PassError::Blocked(cause)) if policy::is_under_pressure(&self.disk, used) => {
                 Some(cause.clone())
             }
@@ -339,24 +359,31 @@ impl Retention {
 
     /// Explains a wait for the deletion of purged segments, with `reason` unless that is overdue.
     fn waiting_for_deletion(&self, group: &BrokerGroup, reason: &'static str) -> PassError {
-        let overdue = "the purged segments are not deleted; a running backup or snapshot transfer keeps them until it ends, and so \
-                       does a kept file that cannot be written";
-        if self.is_deletion_overdue(group) {
-            PassError::Blocked(overdue.to_owned())
-        } else {
-            PassError::Kept(reason)
-        }
+        self.overdue_deletion(group).map_or(PassError::Kept(reason), PassError::Blocked)
     }
 
-    /// Returns whether this node has made no progress for too long in deleting the purged segments.
-    fn is_deletion_overdue(&self, group: &BrokerGroup) -> bool {
-        let Ok(open) = group.open() else { return false };
-        let purged = (group.raft.status().log_start..open.view.floor().offset, open.view.kept_bytes());
-        let mut all = self.undeleted.lock();
-        let seen = all.remove(&group.name).filter(|(seen, _)| *seen == purged);
-        let since = seen.map_or_else(Instant::now, |(_, since)| since);
-        all.insert(group.name.clone(), (purged, since));
-        since.elapsed() >= DELETION_TIMEOUT
+    /// Names a member that has made no progress for too long in deleting what is purged, unless it is another one with enough space.
+    fn overdue_deletion(&self, group: &BrokerGroup) -> Option<String> {
+        let (view, status, mut all) = (&group.open().ok()?.view, group.raft.status(), self.deletions.lock());
+        let (deletions, mut overdue) = (all.entry(group.name.clone()).or_default(), None);
+        let mut previous = std::mem::take(deletions);
+        for MemberDisk { node, used_percent, undeleted } in self.disks(group, view, &status) {
+            let Some(undeleted) = undeleted else { continue };
+            let seen = previous.remove(node).filter(|(seen, _)| *seen == undeleted);
+            let since = seen.map_or_else(Instant::now, |(_, since)| since);
+            deletions.insert(node.to_owned(), (undeleted, since));
+            if since.elapsed() >= DELETION_TIMEOUT
+                && (node == self.node || policy::is_filling(&self.disk, used_percent))
+            {
+                overdue.get_or_insert(node);
+            }
+        }
+        overdue.map(|node| {
+            format!(
+                "{node} has not deleted the purged segments; a running backup or snapshot transfer keeps them until it ends, and \
+                 so does a member that lags or cannot write a kept file"
+            )
+        })
     }
 
     fn input(
@@ -368,9 +395,16 @@ impl Retention {
     ) -> RetentionInput {
         let status = group.raft.status();
         // Before the usage is read, because a deletion may end in between.
-        let last_purge_done = group.raft.log().is_some_and(|log| log.is_freed_below(view.floor().offset))
+        let is_freed = group.raft.log().is_some_and(|log| log.is_freed_below(view.floor().offset))
             && view.shared().records.kept.is_settled();
         let used_percent = self.used_percent(group, &status);
+        // A further purge would drop messages for nothing if every full disk still has the previous one's files.
+        let mut full = self
+            .disks(group, view, &status)
+            .filter(|disk| policy::is_under_pressure(&self.disk, disk.used_percent))
+            .peekable();
+        let last_purge_done =
+            is_freed && (full.peek().is_none() || full.any(|disk| disk.undeleted.is_none()));
         let mut window = Duration::from_secs(settings.wait_for_member_s);
         if used_percent >= self.disk.clean_forcibly_percent.min(self.disk.refuse_percent)
             && !group.sets_member_wait()

@@ -26,7 +26,7 @@ pub struct RetentionInput {
     pub min_matched: LogIndex,
     /// The highest disk usage among the reachable members.
     pub used_percent: u64,
-    /// Whether this node has deleted the files of earlier purges.
+    /// Whether this node has deleted the files of earlier purges, and so has a member with a nearly full disk, if there is any.
     pub last_purge_done: bool,
 }
 

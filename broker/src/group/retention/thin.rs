@@ -19,6 +19,8 @@ use crate::state::trims::Trims;
 
 /// A pass copies one segment's size, but at least this much. No checkpoint is taken meanwhile.
 const COPY_BYTES_MIN: u64 = 256 << 20;
+/// The runs that one command drops, unless a single segment has more. Requests wait while it is applied.
+const STEP_RUNS: u64 = 50_000;
 
 /// What a pass has found when it began.
 struct Situation {
@@ -30,8 +32,9 @@ struct Situation {
 }
 
 impl Situation {
+    /// Returns whether the disk rule drops unconsumed messages. It never does so while space is still to be freed.
     fn deletes(&self) -> bool {
-        self.used.when_full == WhenFull::Delete
+        self.used.when_full == WhenFull::Delete && self.input.last_purge_done
     }
 }
 
@@ -62,7 +65,7 @@ impl Retention {
         let (view, used) = (&group.open()?.view, Self::settings_of(group)?);
         let input = self.input(group, &used, view, view.sealed_segments());
         // A trim of settled entries may shrink a file that does not fit.
-        let must_shrink = used.when_full != WhenFull::Delete && view.shared().records.kept.lacks_space();
+        let must_shrink = view.shared().records.kept.lacks_space();
         let is_urgent = policy::is_under_pressure(&self.disk, input.used_percent)
             && (input.last_purge_done || must_shrink);
         Ok(Situation {
@@ -178,14 +181,16 @@ impl Retention {
             let (layout, _) = self.survey(pass, now, pass.options, None)?;
             trims = blocking(move || layout.trims(&command)).await?;
         }
-        let later = self.situation(pass)?;
-        if (&later.used, later.dead_letter_reserved_s) != (&now.used, now.dead_letter_reserved_s) {
-            return Err(PassError::Kept("the retention settings have just changed"));
+        for step in trims.steps(command, STEP_RUNS) {
+            let later = self.situation(pass)?;
+            if (&later.used, later.dead_letter_reserved_s) != (&now.used, now.dead_letter_reserved_s) {
+                return Err(PassError::Kept("the retention settings have just changed"));
+            }
+            pass.propose(vec![time_item(now.input.due_time), encode_command(command::TRIM_ALL, &step)])
+                .await?;
         }
         let queues = trims.queues.len();
         if queues > 0 {
-            pass.propose(vec![time_item(now.input.due_time), encode_command(command::TRIM_ALL, &command)])
-                .await?;
             tracing::info!(
                 group = pass.group.name,
                 queues,
