@@ -51,10 +51,10 @@ fn check_retention(cluster: &Cluster) {
     for command in [
         "topic create -t brief --queues 2 --retention 90m --broker-group a",
         "topic create -t brief --broker-group b",
-        "updateTopic -t %DLQ%patient -a +reserve.time=48",
     ] {
         cluster.admin(command).run();
     }
+    cluster.admin("updateTopic -t %DLQ%patient -a +reserve.time=48").exits(0, "no consumer group patient");
     let expected = [json!([[5_400, 2], [5_400, 2]]), json!([[172_800, 1], [172_800, 1]])];
     assert_eq!(["brief", "%DLQ%patient"].map(retention), expected);
     let export = file(cluster, "retention.json", &cluster.admin("exportMetadata -t -f -").run());
@@ -69,6 +69,14 @@ fn check_retention(cluster: &Cluster) {
     let sum = |key: &str| array(&shown).iter().filter_map(|copy| copy[key].as_u64()).sum::<u64>();
     assert!(sum("bytes") > 0 && sum("needed_messages") == 4, "{shown}");
     cluster.admin("topic list").exits(0, "no subscriber yet");
+
+    cluster.admin("topic create -t brief --retention default --broker-group b").run();
+    cluster.admin("status").exits(0, "retentions differ (a: 90m, b: default)");
+    let export = cluster.admin("exportMetadata -t -f -").run();
+    assert!(
+        export.contains("172800") && !export.contains("5400,"),
+        "an import must shorten no copy: {export}"
+    );
 }
 
 fn file(cluster: &Cluster, name: &str, text: &str) -> PathBuf {

@@ -204,6 +204,12 @@ impl Traffic {
     }
 }
 
+/// Returns the retention of each copy of a topic.
+fn retention_days(cluster: &Cluster, topic: &str) -> Vec<Option<u64>> {
+    let copies = cluster.admin("topic show --topic").arg(topic).json();
+    array(&copies).iter().map(|copy| copy["retention_s"].as_u64().map(|seconds| seconds / 86_400)).collect()
+}
+
 #[test]
 fn broker_groups_are_added_drained_and_retired_under_load() {
     let cluster = Cluster::builder().broker_groups(&["broker-a", "broker-b"]).start();
@@ -214,6 +220,8 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
     admin("group create --group normal-readers");
     admin("group create --group latest --from-latest");
     admin("group create --group fifo-readers --ordered true");
+    admin("topic create --topic %DLQ%normal-readers --retention 30d");
+    admin("topic create --topic %DLQ%fifo-readers --retention 9d --broker-group broker-a");
     let send_unread = |body| cluster.admin("send --topic unread --message-group g").write_stdin(body).run();
     send_unread("1\n");
     let (normal, fifo) = (Traffic::start(&cluster, "normal"), Traffic::start(&cluster, "fifo"));
@@ -222,6 +230,7 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
 
     cluster.script("add-group broker-c").run();
     cluster.admin("broker-group extend broker-c").exits(0, "skipped topic fifo");
+    assert_eq!(retention_days(&cluster, "%DLQ%normal-readers"), [Some(30); 3]);
     let groups = cluster.admin("group list").json();
     let latest = array(&groups).iter().filter(|copy| copy["group"] == "latest");
     let from_latest: Vec<_> = latest.map(|copy| copy["from_latest"] == true).collect();
@@ -231,6 +240,11 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
     cluster.admin("broker-group retire broker-a").exits(5, "still takes sends");
     cluster.admin("broker-group drain broker-a --to broker-c --within 2s").exits(4, "no consumer group has");
     cluster.admin("broker-group retire broker-a").exits(5, "unread");
+    assert_eq!(
+        retention_days(&cluster, "%DLQ%fifo-readers"),
+        [Some(9); 3],
+        "the drain has copied it to broker-b"
+    );
 
     admin("topic create --topic late --broker-group broker-a");
     admin("group create --group late-readers --ordered true");

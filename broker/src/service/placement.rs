@@ -8,8 +8,10 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use futures::stream::{FuturesOrdered, StreamExt as _};
 use mq_protocol::cluster::{
-    ListTopicsRequest, ListTopicsResponse, QueueOffsetsRequest, QueueOffsetsResponse, TopicRouteGroup,
+    ListTopicsRequest, ListTopicsResponse, QueueOffsetsRequest, QueueOffsetsResponse, TopicInfo,
+    TopicRouteGroup,
 };
 use mq_protocol::message::properties::name;
 use mq_protocol::placement::rank;
@@ -208,7 +210,7 @@ impl ClusterView {
     }
 
     /// Returns the retention that a new copy in `own` takes from an existing one. Routes do not carry it, so this asks
-    /// the leader of a copy, and finds nothing unless that responds.
+    /// the leaders of the copies, and finds nothing unless one responds.
     pub(super) async fn retention_elsewhere(
         &self,
         own: &str,
@@ -217,8 +219,19 @@ impl ClusterView {
     ) -> Option<u64> {
         let mut others = self.copies(topic);
         others.retain(|copy| copy.broker_group != own && !self.availability.is_down(&copy.broker_group));
-        let model = others.into_iter().max_by_key(|copy| (takes_fifo(copy.topic_type), copy.permission))?;
-        let group = model.broker_group;
+        others.sort_by_key(|copy| (takes_fifo(copy.topic_type), copy.permission));
+        let requests = others.into_iter().rev().map(|copy| self.copy_in(copy.broker_group, topic, deadline));
+        let mut responses = FuturesOrdered::from_iter(requests);
+        while let Some(response) = responses.next().await {
+            if let Some(copy) = response {
+                return copy.own_retention_s();
+            }
+        }
+        None
+    }
+
+    /// Reads a topic from the leader of a broker group.
+    async fn copy_in(&self, group: String, topic: &Resource, deadline: Instant) -> Option<TopicInfo> {
         let target = self.named_target(&group).ok()?;
         let timeout = RETENTION_LOOKUP_TIMEOUT.min(lookup_time(deadline));
         let cx = RequestContext::new(ClientInfo::default(), Some(timeout));
@@ -232,10 +245,7 @@ impl ClusterView {
             Ok(ListTopicsResponse { topics: Vec::from_iter(copy), ..Default::default() })
         });
         let listed = response.await.ok()?.topics;
-        listed
-            .iter()
-            .find(|copy| copy.namespace == topic.namespace && copy.name == topic.name)?
-            .own_retention_s()
+        listed.into_iter().find(|copy| copy.namespace == topic.namespace && copy.name == topic.name)
     }
 
     /// Returns whether the leader of `group` responds that it does not have the topic.

@@ -15,6 +15,7 @@ use super::view::{Shared, StateView};
 
 /// The units by which the entries from below feature level 13 are estimated.
 const SAMPLE: usize = 64;
+const TOPICS_PER_STEP: usize = 16;
 
 /// The entries in the queues of a topic.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,8 +52,12 @@ impl StateView {
         shared.with_state(|state| topics.iter().map(|topic| measure(state, topic)).collect())
     }
 
-    /// Like [`Self::measure`], for a response.
-    pub(crate) fn usage(&self, topics: &[Arc<Topic>]) -> Result<Vec<TopicUsage>, StoreError> {
+    /// Like [`Self::measure`], for a response. Calls `go_on` between topics, and leaves out the rest once that returns false.
+    pub(crate) fn usage(
+        &self,
+        topics: &[Arc<Topic>],
+        go_on: &dyn Fn() -> bool,
+    ) -> Result<Vec<TopicUsage>, StoreError> {
         let describe = |(topic, usage): (&Arc<Topic>, Usage)| {
             let group = usage.need.and_then(|need| self.group_by_id(need.group?.id));
             let holder = match (usage.need, &group) {
@@ -70,7 +75,11 @@ impl StateView {
                     .unwrap_or_default(),
             }
         };
-        Ok(topics.iter().zip(self.measure(topics)?).map(describe).collect())
+        let mut all = Vec::with_capacity(topics.len());
+        for some in topics.chunks(TOPICS_PER_STEP).take_while(|_| go_on()) {
+            all.extend(some.iter().zip(self.measure(some)?).map(describe));
+        }
+        Ok(all)
     }
 }
 

@@ -170,24 +170,41 @@ impl BrokerGroups {
         Ok(cluster.execute(vec![first], |_| true, &|_, now| plan(now), &|| {}).await)
     }
 
-    /// Returns the topics whose copies store different placements, and the broker groups that gave no result.
-    pub async fn conflicts(&self) -> (Vec<(Name, Conflict)>, Gaps) {
+    /// Returns the topics whose copies store different placements or retentions, and the broker groups that gave no result.
+    pub async fn differences(&self) -> (Vec<(Name, Difference)>, Gaps) {
         let read = async || {
             let survey = self.ask_each(|group| async move { self.admin.topics(&group, false).await }).await;
             let contents =
                 |(group, topics): (String, _)| (group.clone(), Contents::new(&group, topics, Vec::new()));
-            let cluster = Inventory::new(survey.found.into_iter().map(contents));
-            let conflict = |name: &Name| Some((name.clone(), plan::conflict(&cluster.topic(name))?));
-            (Vec::from_iter(cluster.topic_names().into_iter().filter_map(conflict)), survey.gaps)
+            let (cluster, mut found) = (Inventory::new(survey.found.into_iter().map(contents)), Vec::new());
+            for name in cluster.topic_names() {
+                let copies = cluster.topic(name);
+                found.extend(
+                    plan::conflict(&copies).map(|conflict| (name.clone(), Difference::Placement(conflict))),
+                );
+                if copies.windows(2).any(|pair| pair[0].1.retention_s != pair[1].1.retention_s) {
+                    let seconds = copies.iter().map(|(group, copy)| ((*group).to_owned(), copy.retention_s));
+                    found.push((name.clone(), Difference::Retention(seconds.collect())));
+                }
+            }
+            (found, survey.gaps)
         };
-        let (mut conflicts, gaps) = read().await;
-        if !conflicts.is_empty() {
+        let (mut differences, gaps) = read().await;
+        if !differences.is_empty() {
             // The copies change one after another, and are not read at the same instant.
             let (again, _) = read().await;
-            conflicts.retain(|conflict| again.contains(conflict));
+            differences.retain(|difference| again.contains(difference));
         }
-        (conflicts, gaps)
+        (differences, gaps)
     }
+}
+
+/// A setting in which the copies of a topic differ.
+#[derive(Debug, PartialEq)]
+pub enum Difference {
+    Placement(Conflict),
+    /// The seconds in each broker group.
+    Retention(Vec<(String, u64)>),
 }
 
 impl Cluster {

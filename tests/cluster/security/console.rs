@@ -336,6 +336,8 @@ fn retention_is_set_and_shown(browser: &Browser) {
         let page = browser.expect(200, view);
         assert!(page.contains("<td>90m</td>") && page.contains("No subscriber yet"), "{view}: {page}");
     }
-    browser.expect(303, "POST /topic/edit topic=brief&retention=default&was_retention=90m");
-    assert!(browser.expect(200, "/topic?topic=brief").contains("<td>default</td>"));
+    for (old, new, shown) in [("90m", "default", "default"), ("default", "2h", "2h"), ("2h", "", "default")] {
+        browser.expect(303, &format!("POST /topic/edit topic=brief&retention={new}&was_retention={old}"));
+        assert!(browser.expect(200, "/topic?topic=brief").contains(&format!("<td>{shown}</td>")));
+    }
 }

@@ -39,6 +39,8 @@ pub(crate) struct TopicSettings {
     pub message_type: Option<u32>,
     /// `None` keeps the topic's retention, and 0 selects the broker's.
     pub retention_hours: Option<u64>,
+    /// Whether the retention is in the form in which the broker reports it, and not in that of a change.
+    pub is_written_back: bool,
 }
 
 impl AdminService {
@@ -79,13 +81,15 @@ impl TopicSettings {
 
     /// Validates the settings, and returns the request that applies them if other copies do not matter.
     fn plan_alone(&self, group: &BrokerGroup) -> Result<(TopicSpec, PlaceTopicRequest)> {
-        let Self { ref name, read_queues, write_queues, permission, message_type, retention_hours } = *self;
+        let Self { ref name, read_queues, write_queues, permission, message_type, retention_hours, .. } =
+            *self;
         validate::topic(&resource("", name))?;
         let view = &group.open()?.view;
         let known = group.topic("", name).map(|known| listed_topic(view, &known));
         // A tool that writes back what it has read must not change a retention that was rounded for it.
         let reported = known.as_ref().map(|known| whole_hours(known.retention_s));
-        let retention_hours = retention_hours.filter(|hours| Some(*hours) != reported);
+        let retention_hours =
+            retention_hours.filter(|hours| !self.is_written_back || Some(*hours) != reported);
         let retention_s =
             storable_retention(group, retention_hours.map(|hours| hours.saturating_mul(HOUR_S)))?;
         // In RocketMQ, no queues is another way to deny reads or writes.

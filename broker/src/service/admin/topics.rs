@@ -96,7 +96,9 @@ impl AdminService {
                 false => Vec::from_iter(view.topic(&request.namespace, &request.name)),
             };
             let mut usage = match request.with_usage {
-                true => read_usage(&group.name, view.clone(), topics.clone()).await.into_iter(),
+                true => {
+                    read_usage(&group.name, view.clone(), topics.clone(), cx.respond_by()).await.into_iter()
+                }
                 false => Vec::new().into_iter(),
             };
             let topics = topics.into_iter().filter_map(|topic| {
@@ -183,13 +185,20 @@ impl AdminService {
     }
 }
 
-/// Returns the usage of each topic, or nothing if it cannot be read. The rest of a listing does not need the disk.
-async fn read_usage(group: &str, view: StateView, topics: Vec<Arc<Topic>>) -> Vec<TopicUsage> {
-    let error = match tokio::task::spawn_blocking(move || view.usage(&topics)).await {
-        Ok(Ok(usage)) => return usage,
-        Ok(Err(error)) => BrokerError::from(error),
-        Err(error) => BrokerError::from(error),
-    };
+/// Returns the usage of the topics that it can measure in half of the time, or nothing after an error. The rest of a listing does not need the disk.
+async fn read_usage(
+    group: &str,
+    view: StateView,
+    topics: Vec<Arc<Topic>>,
+    deadline: Instant,
+) -> Vec<TopicUsage> {
+    let (started, limit) = (Instant::now(), deadline.saturating_duration_since(Instant::now()) / 2);
+    let error =
+        match tokio::task::spawn_blocking(move || view.usage(&topics, &|| started.elapsed() < limit)).await {
+            Ok(Ok(usage)) => return usage,
+            Ok(Err(error)) => BrokerError::from(error),
+            Err(error) => BrokerError::from(error),
+        };
     tracing::warn!(group, %error, "failed to measure the usage of topics");
     Vec::new()
 }

@@ -68,7 +68,10 @@ fn sample_leaders(
         group.raft.record_task(Task::auxiliary("count pending messages"), Some(term), sample.as_ref().err());
         pending.extend(sample.ok());
         scans.insert(group.name.clone(), scan);
-        let measured = usage::sample(group);
+        let measured = usage::sample(group, &|| {
+            pace.step();
+            !stop.is_cancelled()
+        });
         group.raft.record_task(Task::auxiliary("measure its topics"), Some(term), measured.as_ref().err());
         topics.extend(measured.unwrap_or_default());
         pace.step();

@@ -44,10 +44,10 @@ pub(super) struct Sample {
 }
 
 /// Measures the topics of a broker group that have messages. Blocks on disk I/O.
-pub(super) fn sample(group: &BrokerGroup) -> Result<Vec<Sample>, BrokerError> {
+pub(super) fn sample(group: &BrokerGroup, go_on: &dyn Fn() -> bool) -> Result<Vec<Sample>, BrokerError> {
     let view = &group.open()?.view;
     let topics = view.topics();
-    let measured = topics.iter().zip(view.usage(&topics)?);
+    let measured = topics.iter().zip(view.usage(&topics, go_on)?);
     let samples =
         measured.filter(|(_, usage)| usage.bytes > 0 || usage.needed_messages > 0).map(|(topic, usage)| {
             Sample { group: group.name.clone(), topic: resource_key(&topic.namespace, &topic.name), usage }

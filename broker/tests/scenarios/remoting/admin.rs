@@ -215,6 +215,8 @@ async fn reserve_time_sets_the_retention_and_survives_being_written_back() {
         let list = Frame::request(request::UPDATE_AND_CREATE_TOPIC_LIST);
         ok(client, list.with_json(&json!({ "topicConfigList": [read] }))).await;
         assert_eq!(retention_s(config, "", name).await, 5_400);
+        ok(client, put_topic(name, 1, 1, "+reserve.time=2")).await;
+        assert_eq!(retention_s(config, "", name).await, 7_200);
     }
     let too_long = PutTopicRequest { name: "t".into(), retention_s: Some(315_360_001), ..Default::default() };
     let result = admin(config).put_topic(too_long).await.expect("a response").into_inner();

@@ -48,6 +48,7 @@ struct Drain<'a> {
     paused: Option<(Name, u32)>,
     deadline: Instant,
     has_warned_of_replays: bool,
+    has_copied_derived_topics: bool,
 }
 
 impl Admin {
@@ -73,8 +74,16 @@ impl Admin {
         let (editor, group) = (Editor { admin: self, on_event: &on_event }, broker_group);
         editor.warn_without_name_servers();
         let (watched, paused) = (BTreeMap::new(), None);
-        let mut drain =
-            Drain { editor, group, options, watched, paused, deadline, has_warned_of_replays: false };
+        let mut drain = Drain {
+            editor,
+            group,
+            options,
+            watched,
+            paused,
+            deadline,
+            has_warned_of_replays: false,
+            has_copied_derived_topics: false,
+        };
         let result = drain.repeat_passes().await;
         match (drain.reopen().await, &drain.paused) {
             (Err(error), Some((name, permission))) => Err(result.err().unwrap_or(error).with_note(&format!(
@@ -254,7 +263,11 @@ impl Drain<'_> {
             {
                 self.editor.copy_consumer_group(name, info, other).await?;
             }
+            if !self.has_copied_derived_topics {
+                self.editor.copy_derived_topics([group], other).await?;
+            }
         }
+        self.has_copied_derived_topics = true;
         // Without a placement, the groups that have a topic decide where a message group goes, and a new copy would move some.
         let mut has_placed = false;
         for (name, topic) in own.topics.iter().filter(|(_, topic)| topic.takes_fifo()) {

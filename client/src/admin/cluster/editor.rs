@@ -1,5 +1,7 @@
 //! Moves topics and consumer groups between broker groups, and reports each step.
 
+use std::collections::BTreeSet;
+
 use futures::future::try_join_all;
 use mq_protocol::cluster::{PutSubscriptionGroupRequest, SubscriptionGroupInfo, TopicInfo};
 use mq_protocol::plan::{
@@ -59,7 +61,7 @@ impl Admin {
                 ),
             }
         }
-        Ok(())
+        editor.copy_derived_topics(others.groups.keys(), group).await
     }
 
     /// Stores the placement of every FIFO topic that has none, so that it no longer depends on the name servers' routes.
@@ -149,6 +151,24 @@ impl Editor<'_> {
     pub(super) async fn copy_topic(self, name: &Name, topic: &TopicInfo, to: &str) -> Result {
         self.admin.send_step(&Step::copy(to, name, topic)).await?;
         self.report(to, &format!("created topic {}", display(name)));
+        Ok(())
+    }
+
+    /// Copies the retry and dead-letter topics that have their own retention. Created on demand, they would have the default.
+    pub(super) async fn copy_derived_topics(
+        self,
+        from: impl IntoIterator<Item = impl AsRef<str>>,
+        to: &str,
+    ) -> Result {
+        let name = |topic: &TopicInfo| (topic.namespace.clone(), topic.name.clone());
+        let mut present = BTreeSet::from_iter(self.admin.topics(to, false).await?.iter().map(name));
+        for group in from {
+            for topic in self.admin.topics(group.as_ref(), false).await? {
+                if is_derived(&topic.name) && topic.retention_s > 0 && present.insert(name(&topic)) {
+                    self.copy_topic(&name(&topic), &topic, to).await?;
+                }
+            }
+        }
         Ok(())
     }
 

@@ -1,13 +1,14 @@
-//! `status`: shows the self-reported status of every member of every group, and conflicting placements.
+//! `status`: shows the self-reported status of every member of every group, and topics whose copies differ.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use mq_client::admin::cluster::BrokerGroups;
+use mq_client::admin::cluster::{BrokerGroups, Difference};
 use mq_client::admin::{Admin, ClusterStatus, GroupView, MemberView};
 use mq_protocol::cluster::GetStatusResponse;
 use mq_protocol::health;
+use mq_protocol::internal::topic_retention;
 use mq_protocol::plan::display;
 use serde_json::{Value, json};
 
@@ -50,7 +51,7 @@ async fn show(options: &GlobalOptions) -> CliResult {
         Some((group.name.clone(), finding.text))
     }));
     if status.broker_groups.len() > 1 {
-        compare_placements(admin, &status, &mut problems, &mut warnings).await;
+        compare_copies(admin, &status, &mut problems, &mut warnings).await;
     }
     if options.json {
         output::json(&as_json(&status, &nodes, &problems, &warnings))?;
@@ -86,20 +87,31 @@ pub(crate) fn problems(status: &ClusterStatus, nodes: &Nodes) -> Vec<String> {
     problems
 }
 
-/// Reports the topics whose copies store different placements, in the broker groups that have a leader.
-async fn compare_placements(
+/// Reports the topics whose copies store different placements or retentions, in the broker groups that have a leader.
+async fn compare_copies(
     admin: Admin,
     status: &ClusterStatus,
     problems: &mut Vec<String>,
     warnings: &mut Vec<(String, String)>,
 ) {
-    let (conflicts, gaps) = BrokerGroups::with_leader(admin, status).conflicts().await;
-    for (name, conflict) in conflicts {
+    let (differences, gaps) = BrokerGroups::with_leader(admin, status).differences().await;
+    for (name, difference) in differences {
         let namespace = if name.0.is_empty() { String::new() } else { format!(" --namespace {}", name.0) };
-        let (subject, next) = (
-            format!("topic {}", display(&name)),
-            format!("run `mqadmin topic repair -t {}{namespace}`", name.1),
-        );
+        let subject = format!("topic {}", display(&name));
+        let conflict = match difference {
+            Difference::Placement(conflict) => conflict,
+            Difference::Retention(copies) => {
+                let describe = |(group, seconds): &(String, u64)| {
+                    format!("{group}: {}", topic_retention::display(*seconds))
+                };
+                let copies = Vec::from_iter(copies.iter().map(describe)).join(", ");
+                let next =
+                    format!("run `mqadmin topic create -t {}{namespace} --retention DURATION`", name.1);
+                warnings.push((subject, format!("its retentions differ ({copies}); {next}")));
+                continue;
+            }
+        };
+        let next = format!("run `mqadmin topic repair -t {}{namespace}`", name.1);
         let placements = conflict.description;
         if conflict.breaks_order {
             problems.push(format!("{subject} has message groups with two owners ({placements}): {next}"));

@@ -130,12 +130,24 @@ pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> 
         }
         if copies(&groups, &spec.topic.namespace, &spec.topic.name).await.require_any()?.found.is_empty() {
             spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(1));
+            warn_without_owner(&groups, &spec.topic).await;
         }
     }
     let progress = Progress::with_total("updating topics", specs.len() as u64);
     let report = groups.put_topics(&specs, &scope, &|| progress.add(1)).await?;
     drop(progress);
     resources::print(options, TOPIC, &report)
+}
+
+/// Warns if a retry or dead-letter topic belongs to no consumer group, which is most likely a typing error.
+async fn warn_without_owner(groups: &BrokerGroups, topic: &PutTopicRequest) {
+    let owner = mq_protocol::internal::owner_of(&topic.name).unwrap_or_default();
+    let survey = groups.ask(async |admin, group| admin.subscription_groups(&group).await).await;
+    let mut known = survey.found.iter().flat_map(|(_, known)| known);
+    if survey.gaps.is_empty() && !known.any(|group| group.namespace == topic.namespace && group.name == owner)
+    {
+        output::warning(format!("topic {}: there is no consumer group {owner}", topic.name));
+    }
 }
 
 fn check_name(name: &str) -> Result<(), String> {

@@ -142,10 +142,12 @@ pub(super) async fn edit(session: &Session) -> Result<Page> {
 
 pub(super) async fn update(session: &Session) -> Result<Outcome> {
     let (edit, topic) = (Edit(&session.params), session.params.resource("topic"));
+    let is_cleared =
+        session.params.text("retention").is_empty() && !session.params.text("was_retention").is_empty();
     let request = PutTopicRequest {
         queues: edit.number("queues")?,
         permission: edit.number("permission")?,
-        retention_s: edit.changed("retention").map(parse_retention).transpose()?,
+        retention_s: edit.changed("retention").map(parse_retention).transpose()?.or(is_cleared.then_some(0)),
         allow_reorder: session.params.is_set("allow_reorder"),
         ..put_request(&topic)
     };

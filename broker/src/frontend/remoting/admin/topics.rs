@@ -54,6 +54,7 @@ impl TopicConfig {
     fn into_settings(self) -> Result<TopicSettings, Rejection> {
         require("topicSysFlag", self.topic_sys_flag, 0)?;
         let (mut message_type, mut retention_hours) = (None, None);
+        let is_written_back = self.attributes.iter().flatten().any(|(key, _)| key == RESERVE_TIME);
         for (key, value) in self.attributes.iter().flatten() {
             match key.trim_start_matches(['+', '-']) {
                 MESSAGE_TYPE if key.starts_with('-') || value == "UNSPECIFIED" => {
@@ -72,6 +73,7 @@ impl TopicConfig {
             permission: self.perm.unwrap_or(6),
             message_type,
             retention_hours,
+            is_written_back,
         })
     }
 }

@@ -52,7 +52,7 @@ pub(crate) async fn run(options: &GlobalOptions, export: &Export) -> CliResult {
         }
         if cluster.topic(name).windows(2).any(|pair| pair[0].1.retention_s != pair[1].1.retention_s) {
             output::warning(format!(
-                "the copies of topic {} differ in retention; the longest one that is set is exported",
+                "the copies of topic {} differ in retention; the longest is exported, with the default counted as 72 h",
                 display(name)
             ));
         }

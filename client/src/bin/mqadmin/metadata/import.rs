@@ -6,7 +6,7 @@ use clap::Args;
 use mq_client::admin::AdminError;
 use mq_client::admin::cluster::Cluster;
 use mq_protocol::MessageType;
-use mq_protocol::feature_level::TOPIC_PLACEMENT;
+use mq_protocol::feature_level::{TOPIC_PLACEMENT, TOPIC_RETENTION};
 use mq_protocol::plan::{Inventory, PlanError};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -58,12 +58,15 @@ fn renaming(text: &str) -> Result<(String, String), String> {
 }
 
 pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
-    let definitions = files::read(&[&import.paths[..], &import.file_path[..]].concat())?;
+    let mut definitions = files::read(&[&import.paths[..], &import.file_path[..]].concat())?;
     let named: Vec<_> =
         import.broker_groups.iter().chain(import.renamings.iter().map(|(_, new)| new)).cloned().collect();
     let groups = options.all_broker_groups(&named).await?;
     let mut cluster = read_cluster(&groups, "nothing was imported").await?;
     cluster.inventory.ignores_placements = !groups.have_level(TOPIC_PLACEMENT).await;
+    if !groups.have_level(TOPIC_RETENTION).await {
+        rocketmq::drop_reserve_time(&mut definitions);
+    }
     let (planner, mut entries) = plan(import, &mut cluster.inventory, &definitions)?;
 
     let mut invalid = 0;
@@ -117,7 +120,10 @@ pub(crate) fn preview(mut cluster: Inventory, export: &Value) -> CliResult<Vec<E
 
 /// Imports the valid items in an export of RocketMQ.
 pub(crate) async fn valid_items(mut cluster: Cluster, export: &Value) -> CliResult<Vec<Entry>> {
-    let (import, definitions) = of_export(export)?;
+    let (import, mut definitions) = of_export(export)?;
+    if !cluster.groups.have_level(TOPIC_RETENTION).await {
+        rocketmq::drop_reserve_time(&mut definitions);
+    }
     let (planner, mut entries) = plan(&import, &mut cluster.inventory, &definitions)?;
     apply(&cluster, &planner, &mut entries).await.map_or(Ok(entries), |error| Err(error.into()))
 }

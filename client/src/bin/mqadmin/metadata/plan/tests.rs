@@ -98,6 +98,7 @@ fn reserve_time_becomes_the_retention() {
     };
     assert_eq!(reserve("t", "48").details, ["a, b: retention from default to 2d"]);
     assert_eq!(reserve("new", "5").details, ["a, b: NORMAL, 16 queues, RW, retention 5h"]);
+    assert!(reserve("t", "1").notes[0].contains("even unconsumed messages"));
     assert_eq!(reserve("t", "-1").outcome, Outcome::Unchanged);
     assert_eq!(reserve("t", "soon").outcome, Outcome::Failed);
     let forever = reserve("t", "9223372036854775807");

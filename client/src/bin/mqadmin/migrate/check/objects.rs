@@ -13,6 +13,7 @@ use crate::metadata::{Outcome, import};
 use crate::migrate::consumers::Members;
 use crate::migrate::rocketmq::RocketMq;
 use crate::migrate::{catalog, consumers};
+use crate::topic_retention::RESERVE_TIME;
 
 const EXPIRED_TRANSACTIONS: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 const REPLACE: &str = "move its applications to an ordinary topic, and delete it";
@@ -39,13 +40,22 @@ impl Findings {
                 let code = if entry.kind == "topic" { "invalid-topic" } else { "invalid-group" };
                 self.error(code, subject, &entry.details.join("; "), "change or delete it on RocketMQ");
             }
-            for note in entry.notes.iter().filter(|note| note.contains("not supported")) {
-                self.warn(
-                    "unsupported-setting",
-                    subject,
-                    note,
-                    "make sure that no application depends on it",
-                );
+            for note in &entry.notes {
+                if note.contains("not supported") {
+                    self.warn(
+                        "unsupported-setting",
+                        subject,
+                        note,
+                        "make sure that no application depends on it",
+                    );
+                } else if note.starts_with(RESERVE_TIME) {
+                    self.warn(
+                        "retention",
+                        subject,
+                        note,
+                        "if its consumers need more time, raise or remove the attribute",
+                    );
+                }
             }
         }
         for (group, _) in old.masters.iter().filter_map(|master| master.forbidden.as_object()).flatten() {
