@@ -204,6 +204,20 @@ impl Traffic {
     }
 }
 
+/// Returns each topic with the letters of its broker groups.
+fn homes(cluster: &Cluster) -> Vec<String> {
+    let mut homes = BTreeMap::<_, String>::new();
+    let topics = cluster.admin("topic list").json();
+    for topic in array(&topics) {
+        let group = topic["broker_group"].as_str().expect("a name");
+        homes
+            .entry(topic["topic"].as_str().expect("a name"))
+            .or_default()
+            .push_str(&group["broker-".len()..]);
+    }
+    homes.iter().map(|(topic, groups)| format!("{topic} {groups}")).collect()
+}
+
 /// Returns the retention of each copy of a topic.
 fn retention_days(cluster: &Cluster, topic: &str) -> Vec<Option<u64>> {
     let copies = cluster.admin("topic show --topic").arg(topic).json();
@@ -277,17 +291,18 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
     );
     send_unread("2\n");
     assert_eq!(cluster.receive("--topic unread --group late-readers --max 1 --wait 60s"), [2]);
-    let mut homes = BTreeMap::<_, String>::new();
-    let topics = cluster.admin("topic list").json();
-    for topic in array(&topics) {
-        let group = topic["broker_group"].as_str().expect("a name");
-        homes
-            .entry(topic["topic"].as_str().expect("a name"))
-            .or_default()
-            .push_str(&group["broker-".len()..]);
-    }
-    let homes: Vec<_> = homes.iter().map(|(topic, groups)| format!("{topic} {groups}")).collect();
-    assert_eq!(homes, ["direct bc", "fifo b", "late b", "normal bc", "unread c"]);
+    assert_eq!(
+        homes(&cluster),
+        [
+            "%DLQ%fifo-readers bc",
+            "%DLQ%normal-readers bc",
+            "direct bc",
+            "fifo b",
+            "late b",
+            "normal bc",
+            "unread c"
+        ]
+    );
     await_status(&cluster, 0, "broker-c");
 }
 
