@@ -55,9 +55,9 @@ def benchmark(arguments: argparse.Namespace) -> None:
         for size in backlog.SIZES if "backlog" in arguments.cases else ():
             with started(arguments, "backlog") as (cluster, directory):
                 results["backlog"].append(backlog.run(cluster, directory, round(size * scale), scale))
-        if "thinning" in arguments.cases:
+        for _ in range(thinning.REPEATS if "thinning" in arguments.cases else 0):
             with started(arguments, "thinning", thinning.settings(scale)) as (cluster, directory):
-                results["thinning"] = thinning.beside_sends(cluster, directory, scale)
+                results.setdefault("thinning", []).append(thinning.beside_sends(cluster, directory, scale))
         if "kept-files" in arguments.cases:
             with harness.workspace(arguments, "kept-files") as (stack, on_disk):
                 directory = Path(stack.enter_context(TemporaryDirectory(dir=thinning.IN_MEMORY)))

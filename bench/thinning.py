@@ -53,36 +53,24 @@ def kept_mb(brokers: list[Broker]) -> float:
     return min(sum(file.stat().st_size for file in broker.files("kept")) for broker in brokers) / 1e6
 
 
-def thin_one_segment(cluster: Cluster, brokers: list[Broker], name: str, scale: float) -> Sample:
+def beside_sends(cluster: Cluster, directory: Path, scale: float) -> Sample:
+    """Thin the first segment of a new cluster. In a later one, the live sends would be needed too."""
     assert cluster.admin
     live_sends = partial(measure, cluster, BY_NAME["open-loop"], WARM_UP_S, max(1, LIVE_S * scale))
-    leader, size = brokers[0], sustained.segment_size(scale)
-    end = int(leader.metric("raftmq_log_floor_bytes")) + size
-    fill(cluster, {"name": name}, lambda: leader.metric("raftmq_log_bytes") > size, FILL_S * scale)
+    brokers, name, size = nodes.brokers(directory), "bench-thinning", sustained.segment_size(scale)
+    fill(cluster, {"name": name}, lambda: brokers[0].metric("raftmq_log_bytes") > size, FILL_S * scale)
     wait_until("the key index", lambda: not any(broker.metric("raftmq_index_lag_bytes") for broker in brokers))
     os.sync()
-    alone, before_mb = [live_sends() for _ in range(REPEATS)], kept_mb(brokers)
+    alone = [live_sends() for _ in range(REPEATS)]
     expire(cluster, name)
     cluster.admin("deleteExpiredCommitLog")
+    wait_until("the segment to be thinned", lambda: brokers[0].metric("raftmq_log_floor_bytes"))
     start, beside = time.monotonic(), [live_sends()]
-    while not all(any(file.name.startswith(f"{end - size:020}") for file in broker.files("kept-index")) for broker in brokers):
+    while not all(broker.files("kept-index") for broker in brokers):
         if time.monotonic() > start + COPY_TIMEOUT_S:
             raise BenchError(f"waited {COPY_TIMEOUT_S} s for the kept file")
         beside.append(live_sends())
-    copy_s, copied_mb = time.monotonic() - start, kept_mb(brokers) - before_mb
-
-    def is_deleted() -> bool:
-        # Only a group that is written to takes checkpoints.
-        live_sends()
-        return all(int(file.name) >= end for broker in brokers for file in broker.files("commitlog"))
-
-    wait_until("the segment to be deleted", is_deleted)
-    return {"alone": alone, "beside": beside, "copied_mb": copied_mb, "copy_s": copy_s}
-
-
-def beside_sends(cluster: Cluster, directory: Path, scale: float) -> list[Sample]:
-    brokers = nodes.brokers(directory)
-    return [thin_one_segment(cluster, brokers, f"bench-thinning{number}", scale) for number in range(REPEATS)]
+    return {"alone": alone, "beside": beside, "copied_mb": kept_mb(brokers), "copy_s": time.monotonic() - start}
 
 
 def starts(cluster: Cluster, directory: Path, on_disk: Path, scale: float) -> Sample:
