@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::pending::PendingScans;
 use super::storage::Measurements;
-use super::{is_serving_leader, lag, usage};
+use super::usage::Measurement;
+use super::{is_serving_leader, lag};
 use crate::service::BrokerService;
 use crate::service::admin::AdminService;
 use crate::service::members::Diagnosis;
@@ -47,10 +48,10 @@ pub(crate) async fn run(admin: Arc<AdminService>, stop: CancellationToken) {
 /// Samples the broker groups that this node leads, and returns their scans. Blocks on disk I/O.
 fn sample_leaders(
     admin: &AdminService,
-    mut previous: FxHashMap<String, PendingScans>,
+    mut previous: FxHashMap<String, (PendingScans, Measurement)>,
     pace: &Pace,
     stop: &CancellationToken,
-) -> FxHashMap<String, PendingScans> {
+) -> FxHashMap<String, (PendingScans, Measurement)> {
     let (mut scans, mut backlogs, mut pending) = (FxHashMap::default(), Vec::new(), Vec::new());
     let mut topics = Vec::new();
     let subscriptions = LazyCell::new(|| lag::subscriptions(admin, pace));
@@ -62,18 +63,18 @@ fn sample_leaders(
         let sample =
             |subscription| lag::sample((&group.name, group.raft.now()), open, &diagnosis, subscription);
         backlogs.push(Vec::from_iter(until_stopped.filter_map(sample)));
-        let mut scan = previous.remove(&group.name).unwrap_or_default();
+        let (mut scan, mut usage) = previous.remove(&group.name).unwrap_or_default();
         let sample = scan.sample(group);
         let term = group.leadership().borrow().term;
         group.raft.record_task(Task::auxiliary("count pending messages"), Some(term), sample.as_ref().err());
         pending.extend(sample.ok());
-        scans.insert(group.name.clone(), scan);
-        let measured = usage::sample(group, &|| {
+        let measured = usage.refresh(group, &|| {
             pace.step();
             !stop.is_cancelled()
         });
         group.raft.record_task(Task::auxiliary("measure its topics"), Some(term), measured.as_ref().err());
-        topics.extend(measured.unwrap_or_default());
+        topics.extend_from_slice(&usage.samples);
+        scans.insert(group.name.clone(), (scan, usage));
         pace.step();
     }
     let metrics = &admin.broker.metrics;

@@ -1,8 +1,11 @@
 //! Gauges of each topic's bytes, and of what holds them.
 
+use std::time::{Duration, Instant};
+
 use mq_protocol::cluster::TopicUsage;
 use mq_protocol::cluster::topic_usage::Holder;
 use mq_protocol::names::resource_key;
+use mq_store::EntryId;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::registry::Registry;
 
@@ -11,6 +14,9 @@ use super::series::Series;
 use super::{Metrics, define_metrics};
 use crate::group::BrokerGroup;
 use crate::model::BrokerError;
+
+/// A measurement reads a row of every queue.
+const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct CopyLabels {
@@ -37,22 +43,45 @@ define_metrics! {
 }
 
 /// The usage of one copy of a topic.
+#[derive(Clone)]
 pub(super) struct Sample {
     group: String,
     topic: String,
     usage: TopicUsage,
 }
 
-/// Measures the topics of a broker group that have messages. Blocks on disk I/O.
-pub(super) fn sample(group: &BrokerGroup, go_on: &dyn Fn() -> bool) -> Result<Vec<Sample>, BrokerError> {
-    let view = &group.open()?.view;
-    let topics = view.topics();
-    let measured = topics.iter().zip(view.usage(&topics, go_on)?);
-    let samples =
-        measured.filter(|(_, usage)| usage.bytes > 0 || usage.needed_messages > 0).map(|(topic, usage)| {
-            Sample { group: group.name.clone(), topic: resource_key(&topic.namespace, &topic.name), usage }
-        });
-    Ok(samples.collect())
+/// The last measurement of a broker group.
+#[derive(Default)]
+pub(super) struct Measurement {
+    /// The state that it describes, and when it was taken.
+    taken: Option<(EntryId, Instant)>,
+    pub samples: Vec<Sample>,
+}
+
+impl Measurement {
+    /// Measures the topics that have messages, unless the state is unchanged or was just measured. Blocks on disk I/O.
+    pub(super) fn refresh(
+        &mut self,
+        group: &BrokerGroup,
+        go_on: &dyn Fn() -> bool,
+    ) -> Result<(), BrokerError> {
+        let view = &group.open()?.view;
+        let applied = view.applied();
+        if self.taken.is_some_and(|(state, at)| state == applied || at.elapsed() < INTERVAL_MIN) {
+            return Ok(());
+        }
+        let topics = view.topics();
+        let measured = topics.iter().zip(view.usage(&topics, go_on)?);
+        let samples = measured.filter(|(_, usage)| usage.bytes > 0 || usage.needed_messages > 0).map(
+            |(topic, usage)| Sample {
+                group: group.name.clone(),
+                topic: resource_key(&topic.namespace, &topic.name),
+                usage,
+            },
+        );
+        *self = Self { taken: Some((applied, Instant::now())), samples: samples.collect() };
+        Ok(())
+    }
 }
 
 impl Metrics {

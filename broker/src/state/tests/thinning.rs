@@ -240,16 +240,17 @@ fn a_full_disk_at_any_write_of_a_kept_file_only_delays_it() {
 fn a_power_cut_at_any_file_operation_of_an_install_loses_nothing() {
     let (reference, source) = Reference::new();
     let behind = reference.member_before_rewrite();
+    let fetched = source.send_snapshot(&behind.fs.fork()).expect("installed");
+    assert_eq!(fetched.iter().filter(|path| path.starts_with("kept/")).count(), SEGMENTS as usize);
+    let again = source.send_snapshot(&source.fs.fork()).expect("installed");
+    assert!(!again.concat().contains("kept/"), "equal files are reused: {again:?}");
     for step in 0.. {
         let fs = behind.fs.fork();
         fs.fail(Failure::ForEver(step));
         let is_complete = source.send_snapshot(&fs).is_ok();
         reference.assert_completes(fs.power_cut(step), &format!("operation {step}"));
         if is_complete {
-            let fetched = source.send_snapshot(&behind.fs.fork()).expect("installed");
-            assert_eq!(fetched.iter().filter(|path| path.starts_with("kept/")).count(), SEGMENTS as usize);
-            let again = source.send_snapshot(&source.fs.fork()).expect("installed");
-            return assert!(!again.concat().contains("kept/"), "equal files are reused: {again:?}");
+            return;
         }
     }
 }
