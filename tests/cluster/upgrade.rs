@@ -250,20 +250,27 @@ impl Upgrade {
         for (node, program) in [("n1", "mqnamesrv"), ("b1", "mqbroker")] {
             let mut server = command(self.old.join(program), "--config");
             let output = server.arg(self.cluster.path(node, "config.toml")).output().expect("spawns");
-            let (code, error) = match self.old_level {
-                BASE_LEVEL => (1, "malformed role 1001".to_owned()),
-                _ => (2, format!("feature level {NEW_LEVEL}")),
+            let rejections = match self.old_level {
+                // It reads its newest checkpoint before the membership.
+                BASE_LEVEL => {
+                    vec![(1, "malformed role 1001".to_owned()), (71, "of another shape".to_owned())]
+                }
+                _ => vec![(2, format!("feature level {NEW_LEVEL}"))],
             };
             // After reporting the error, the first release can crash in RocksDB's exit handlers (SIGABRT or SIGSEGV).
             let crashed = self.old_level == BASE_LEVEL && matches!(output.status.signal(), Some(6 | 11));
-            assert!(output.status.code() == Some(code) || crashed, "{output:?}");
-            assert!(String::from_utf8_lossy(&output.stderr).contains(&error), "{output:?}");
+            let is_given = |(code, error): &(i32, String)| {
+                (output.status.code() == Some(*code) || crashed)
+                    && String::from_utf8_lossy(&output.stderr).contains(error)
+            };
+            assert!(rejections.iter().any(is_given), "{output:?}");
             self.cluster.start_node(node, Some(&self.new));
         }
     }
 
-    /// Every send and ack must have succeeded, so each message must have been received exactly once.
-    fn finish(&mut self) {
+    /// Every send and ack must have succeeded, so each message must have been received exactly once. With `is_audited`, the group `audit`
+    /// must then receive all of them too.
+    fn finish(&mut self, is_audited: bool) {
         self.traffic.iter().for_each(|traffic| traffic.stop.store(true, SeqCst));
         for traffic in &mut self.traffic {
             assert!(traffic.producer.wait().success(), "{}: a send failed", traffic.topic);
@@ -277,6 +284,9 @@ impl Upgrade {
             assert!(traffic.consumer.is_running(), "the consumer of {} exited", traffic.topic);
             assert_eq!(traffic.consumer.stderr(), "", "{}: a receive or an ack failed", traffic.topic);
             traffic.assert_complete(&traffic.received());
+            if !is_audited {
+                continue;
+            }
             let (topic, count) = (traffic.topic, traffic.sent.load(SeqCst));
             let stored =
                 self.new_admin(&format!("receive -t {topic} --group audit --max {count} --wait 15s")).run();
@@ -349,7 +359,7 @@ fn rolling_upgrade_from_an_earlier_release() {
     upgrade.wait_for_level(NEW_LEVEL);
     upgrade.assert_old_version_rejects_data();
     upgrade.end_step("the old version rejects the new data and leaves it intact");
-    upgrade.finish();
+    upgrade.finish(true);
     upgrade.stop();
 }
 
@@ -405,7 +415,8 @@ fn relocated_timers_survive_a_rolling_upgrade_on_a_nearly_full_disk() {
     assert!(Instant::now() < due, "the timers expired before their records were in kept files");
     upgrade.restart(&new, &["b1", "b2", "b3"]);
     upgrade.end_step("the log is thinned, and all brokers have restarted");
-    upgrade.finish();
+    // Without a subscription, a group that has received nothing keeps no messages.
+    upgrade.finish(upgrade.old_level >= u64::from(mq_protocol::feature_level::SUBSCRIPTIONS));
     sleep(due.saturating_duration_since(Instant::now()));
     assert_exactly_once(&upgrade.cluster.receive_all("--topic timers --group workers", TIMERS), TIMERS);
     upgrade.stop();
