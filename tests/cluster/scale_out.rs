@@ -254,11 +254,8 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
     cluster.admin("broker-group retire broker-a").exits(5, "still takes sends");
     cluster.admin("broker-group drain broker-a --to broker-c --within 2s").exits(4, "no consumer group has");
     cluster.admin("broker-group retire broker-a").exits(5, "unread");
-    assert_eq!(
-        retention_days(&cluster, "%DLQ%fifo-readers"),
-        [Some(9); 3],
-        "the drain has copied it to broker-b"
-    );
+    // The drain has copied it to broker-b.
+    assert_eq!(retention_days(&cluster, "%DLQ%fifo-readers"), [Some(9); 3]);
 
     admin("topic create --topic late --broker-group broker-a");
     admin("group create --group late-readers --ordered true");
@@ -291,18 +288,9 @@ fn broker_groups_are_added_drained_and_retired_under_load() {
     );
     send_unread("2\n");
     assert_eq!(cluster.receive("--topic unread --group late-readers --max 1 --wait 60s"), [2]);
-    assert_eq!(
-        homes(&cluster),
-        [
-            "%DLQ%fifo-readers bc",
-            "%DLQ%normal-readers bc",
-            "direct bc",
-            "fifo b",
-            "late b",
-            "normal bc",
-            "unread c"
-        ]
-    );
+    let expected =
+        "%DLQ%fifo-readers bc, %DLQ%normal-readers bc, direct bc, fifo b, late b, normal bc, unread c";
+    assert_eq!(homes(&cluster).join(", "), expected);
     await_status(&cluster, 0, "broker-c");
 }
 
