@@ -77,6 +77,16 @@ fn check_retention(cluster: &Cluster) {
         export.contains("172800") && !export.contains("5400,"),
         "an import must shorten no copy: {export}"
     );
+    cluster.admin("topic create -t %DLQ%patient --retention default --broker-group b").run();
+    cluster.admin("topic create -t %DLQ%patient --retention 7d --broker-group a").run();
+    let export = cluster.admin("exportMetadata -t -f -").run();
+    assert!(!export.contains("retention_s"), "the default may be longer: {export}");
+    let table =
+        file(cluster, "many.tsv", &(0..12).fold("name\n".to_owned(), |rows, n| format!("{rows}many{n}\n")));
+    for options in ["", "--retention 1h --broker-group a"] {
+        cluster.admin(&format!("topic create {options} --from")).arg(&table).run();
+    }
+    cluster.admin("status").exits(0, "4 more topics");
 }
 
 fn file(cluster: &Cluster, name: &str, text: &str) -> PathBuf {

@@ -9,11 +9,12 @@ mod obstacles;
 mod retire;
 mod survey;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::StreamExt as _;
 use mq_protocol::cluster::{PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_protocol::feature_level::TOPIC_PLACEMENT;
+use mq_protocol::internal::topic_retention;
 use mq_protocol::plan::{
     self, Conflict, ConsumerGroupSpec, Contents, Inventory, Name, Plan, PlanError, Scope, TopicSpec,
 };
@@ -171,21 +172,20 @@ impl BrokerGroups {
     }
 
     /// Returns the topics whose copies store different placements or retentions, and the broker groups that gave no result.
-    pub async fn differences(&self) -> (Vec<(Name, Difference)>, Gaps) {
+    pub async fn differences(&self) -> (BTreeSet<(Name, Difference)>, Gaps) {
         let read = async || {
             let survey = self.ask_each(|group| async move { self.admin.topics(&group, false).await }).await;
             let contents =
                 |(group, topics): (String, _)| (group.clone(), Contents::new(&group, topics, Vec::new()));
-            let (cluster, mut found) = (Inventory::new(survey.found.into_iter().map(contents)), Vec::new());
+            let (cluster, mut found) =
+                (Inventory::new(survey.found.into_iter().map(contents)), BTreeSet::new());
             for name in cluster.topic_names() {
                 let copies = cluster.topic(name);
+                let placement = plan::conflict(&copies).map(Difference::Placement);
+                let retention = topic_retention::difference(&copies).map(Difference::Retention);
                 found.extend(
-                    plan::conflict(&copies).map(|conflict| (name.clone(), Difference::Placement(conflict))),
+                    placement.into_iter().chain(retention).map(|difference| (name.clone(), difference)),
                 );
-                if copies.windows(2).any(|pair| pair[0].1.retention_s != pair[1].1.retention_s) {
-                    let seconds = copies.iter().map(|(group, copy)| ((*group).to_owned(), copy.retention_s));
-                    found.push((name.clone(), Difference::Retention(seconds.collect())));
-                }
             }
             (found, survey.gaps)
         };
@@ -200,11 +200,11 @@ impl BrokerGroups {
 }
 
 /// A setting in which the copies of a topic differ.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
     Placement(Conflict),
-    /// The seconds in each broker group.
-    Retention(Vec<(String, u64)>),
+    /// Lists the retention in each broker group.
+    Retention(String),
 }
 
 impl Cluster {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::RETENTION_S_MAX;
 use crate::cluster::{PutTopicRequest, TopicInfo};
 use crate::feature_level::TOPIC_RETENTION;
+use crate::plan::Copies;
 
 /// The unit of [`RESERVE_TIME`].
 pub const HOUR_S: u64 = 3_600;
@@ -13,6 +14,14 @@ const DAY_S: u64 = 24 * HOUR_S;
 pub const RESERVE_TIME: &str = "reserve.time";
 /// The highest value of [`RESERVE_TIME`].
 pub const HOURS_MAX: u64 = RETENTION_S_MAX / HOUR_S;
+
+/// Lists the retention of each copy of a topic, if they differ.
+#[must_use]
+pub fn difference(copies: &Copies<'_>) -> Option<String> {
+    let describe = |(group, copy): &(&str, &TopicInfo)| format!("{group}: {}", display(copy.retention_s));
+    let differs = copies.windows(2).any(|pair| pair[0].1.retention_s != pair[1].1.retention_s);
+    differs.then(|| Vec::from_iter(copies.iter().map(describe)).join(", "))
+}
 
 /// Validates the `retention_s` of a request or a file.
 ///

@@ -96,6 +96,8 @@ pub struct Inventory {
     pub is_partial: bool,
     /// A broker group is below the feature level that stores placements, so every copy takes message groups.
     pub ignores_placements: bool,
+    /// A broker group is below the feature level that has retention per topic.
+    pub lacks_topic_retention: bool,
 }
 
 impl Inventory {

@@ -35,7 +35,7 @@ fn stored<'a>(copies: &Copies<'a>) -> Vec<Claim<'a>> {
 }
 
 /// Copies of a topic that store different placements.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Conflict {
     /// Whether a message group has two owners. Otherwise some have none, and their sends fail.
     pub breaks_order: bool,

@@ -299,6 +299,17 @@ fn new_fifo_topic_avoids_a_broker_group_that_rejects_sends() {
 }
 
 #[test]
+fn a_dead_letter_topic_gets_its_retention_in_every_broker_group() {
+    let model = Model::new([("a", TopicInfo { name: "%DLQ%g".into(), queues: 1, ..Default::default() })]);
+    let targets = |retention_s| {
+        let wanted = spec(|topic| (topic.name, topic.retention_s) = ("%DLQ%g".into(), retention_s));
+        let plan = plan_topic(&model.inventory(), &wanted, &Scope::Default).expect("a plan");
+        Vec::from_iter(plan.steps.into_iter().map(|step| step.broker_group))
+    };
+    assert_eq!([targets(Some(60)), targets(None)], [names("abc"), names("a")]);
+}
+
+#[test]
 fn queues_are_never_removed() {
     let queues = |write, read_queues, write_queues| {
         let copy = TopicInfo { queues: 8, write_queues, message_type: NORMAL, ..fifo("", 0) };

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Copies, Inventory, Name, Plan, PlanError, Request, Scope, Step, WRITE, conflict, none_in_service,
-    placement_of, require_responses, stored_permission,
+    Copies, Inventory, Name, Plan, PlanError, Request, Scope, Step, WRITE, conflict, is_derived,
+    none_in_service, placement_of, require_responses, stored_permission,
 };
 use crate::MessageType;
 use crate::cluster::{PlaceTopicRequest, PutTopicRequest, TopicInfo};
@@ -98,6 +98,10 @@ pub fn topic_targets(cluster: &Inventory, spec: &TopicSpec, scope: &Scope) -> Re
 /// Plans the requests that give a topic the settings in `spec`.
 pub fn plan_topic(cluster: &Inventory, spec: &TopicSpec, scope: &Scope) -> Result<Plan, PlanError> {
     let name = spec.name();
+    // A retry or dead-letter topic that a broker group creates on demand has the default retention.
+    let needs_all_copies =
+        *scope == Scope::Default && is_derived(&name.1) && spec.topic.retention_s.is_some();
+    let scope = if needs_all_copies { &Scope::Everywhere } else { scope };
     let copies = &cluster.topic(&name);
     let unseen = cluster.unreachable_with(&name, true);
     let require_holders = |exists: &str| {

@@ -158,9 +158,7 @@ impl AdminService {
             }
             result
         };
-        // A copy that a broker group creates on demand would have the default retention.
-        let scope = if plan::is_derived(&topic.name) { Scope::Everywhere } else { Scope::Default };
-        self.apply_topic(&topic.clone().into(), &scope, send, cx.respond_by()).await
+        self.apply_topic(&topic.clone().into(), &Scope::Default, send, cx.respond_by()).await
     }
 
     /// Like [`Self::change_topic`], for a consumer group.

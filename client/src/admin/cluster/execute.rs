@@ -1,6 +1,6 @@
 //! Sends the requests of plans, and reports where they took effect.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt as _;
@@ -137,14 +137,12 @@ impl Cluster {
 
     /// Returns the inventory with only one topic, as it is now.
     async fn read_again(&self, name: &Name) -> Option<Inventory> {
-        let Inventory { groups, unreachable, is_partial, ignores_placements } = &self.inventory;
         let mut now = Inventory {
-            unreachable: unreachable.clone(),
-            is_partial: *is_partial,
-            ignores_placements: *ignores_placements,
-            ..Inventory::default()
+            groups: BTreeMap::new(),
+            unreachable: self.inventory.unreachable.clone(),
+            ..self.inventory
         };
-        for (group, contents) in groups {
+        for (group, contents) in &self.inventory.groups {
             let listed = self.groups.admin.list_topics(group, true, name.clone()).await.ok()?.topics;
             now.groups.insert(group.clone(), contents.narrowed(name, listed));
         }

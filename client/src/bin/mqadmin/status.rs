@@ -8,13 +8,15 @@ use mq_client::admin::cluster::{BrokerGroups, Difference};
 use mq_client::admin::{Admin, ClusterStatus, GroupView, MemberView};
 use mq_protocol::cluster::GetStatusResponse;
 use mq_protocol::health;
-use mq_protocol::internal::topic_retention;
 use mq_protocol::plan::display;
 use serde_json::{Value, json};
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::{output, stable_addresses};
+
+/// How many topics with differing retentions are named.
+const RETENTIONS_LISTED: usize = 10;
 
 /// The reports of the nodes, by API address.
 type Nodes = BTreeMap<String, GetStatusResponse>;
@@ -95,19 +97,16 @@ async fn compare_copies(
     warnings: &mut Vec<(String, String)>,
 ) {
     let (differences, gaps) = BrokerGroups::with_leader(admin, status).differences().await;
+    let mut retentions = Vec::new();
     for (name, difference) in differences {
         let namespace = if name.0.is_empty() { String::new() } else { format!(" --namespace {}", name.0) };
         let subject = format!("topic {}", display(&name));
         let conflict = match difference {
             Difference::Placement(conflict) => conflict,
             Difference::Retention(copies) => {
-                let describe = |(group, seconds): &(String, u64)| {
-                    format!("{group}: {}", topic_retention::display(*seconds))
-                };
-                let copies = Vec::from_iter(copies.iter().map(describe)).join(", ");
                 let next =
                     format!("run `mqadmin topic create -t {}{namespace} --retention DURATION`", name.1);
-                warnings.push((subject, format!("its retentions differ ({copies}); {next}")));
+                retentions.push((subject, format!("its retentions differ ({copies}); {next}")));
                 continue;
             }
         };
@@ -121,6 +120,12 @@ async fn compare_copies(
             warnings.push((subject, text));
         }
     }
+    if retentions.len() > RETENTIONS_LISTED {
+        let more = retentions.drain(RETENTIONS_LISTED..).count();
+        let text = "the retentions of their copies differ too; `mqadmin topic list` shows them";
+        retentions.push((format!("{more} more topics"), text.to_owned()));
+    }
+    warnings.extend(retentions);
     // A user may be allowed to see the status but not the topics.
     if let (false, Err(error)) = (gaps.are_rejections(), gaps.check("no result from")) {
         warnings.push(("placements were not compared".to_owned(), error.to_string()));

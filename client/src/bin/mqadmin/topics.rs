@@ -9,7 +9,7 @@ use mq_client::admin::cluster::{BrokerGroups, Gaps, Survey};
 use mq_client::admin::{Admin, AdminError};
 use mq_protocol::cluster::topic_usage::Holder;
 use mq_protocol::cluster::{DeleteTopicRequest, PutTopicRequest, TopicInfo, TopicRouteGroup, TopicUsage};
-use mq_protocol::plan::{self, Name, Request, Scope, TopicSpec, is_derived};
+use mq_protocol::plan::{self, Name, Request, TopicSpec, is_derived};
 use mq_protocol::{MessageType, names, topic_type};
 use serde_json::json;
 
@@ -119,19 +119,15 @@ pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> 
             "topic {name}: LITE messages are not supported; every send will be rejected"
         ));
     }
-    let (groups, mut scope) =
+    let (groups, scope) =
         (options.all_broker_groups(&create.broker_groups).await?, options.scope(&create.broker_groups));
     if let [spec] = &mut specs[..]
         && is_derived(&spec.topic.name)
+        && copies(&groups, &spec.topic.namespace, &spec.topic.name).await.require_any()?.found.is_empty()
     {
-        // Every broker group creates its copy on demand, with one queue and without asking the others.
-        if scope == Scope::Default {
-            scope = Scope::Everywhere;
-        }
-        if copies(&groups, &spec.topic.namespace, &spec.topic.name).await.require_any()?.found.is_empty() {
-            spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(1));
-            warn_without_owner(&groups, &spec.topic).await;
-        }
+        // A broker group that creates it on demand gives it one queue.
+        spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(1));
+        warn_without_owner(&groups, &spec.topic).await;
     }
     let progress = Progress::with_total("updating topics", specs.len() as u64);
     let report = groups.put_topics(&specs, &scope, &|| progress.add(1)).await?;
@@ -142,10 +138,10 @@ pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> 
 /// Warns if a retry or dead-letter topic belongs to no consumer group, which is most likely a typing error.
 async fn warn_without_owner(groups: &BrokerGroups, topic: &PutTopicRequest) {
     let owner = mq_protocol::internal::owner_of(&topic.name).unwrap_or_default();
-    let survey = groups.ask(async |admin, group| admin.subscription_groups(&group).await).await;
-    let mut known = survey.found.iter().flat_map(|(_, known)| known);
-    if survey.gaps.is_empty() && !known.any(|group| group.namespace == topic.namespace && group.name == owner)
-    {
+    let survey = groups
+        .ask(async |admin, group| admin.subscription_group(&group, &topic.namespace, owner).await)
+        .await;
+    if survey.gaps.is_empty() && survey.found.iter().all(|(_, found)| found.is_none()) {
         output::warning(format!("topic {}: there is no consumer group {owner}", topic.name));
     }
 }
@@ -257,11 +253,22 @@ fn holder(usage: &TopicUsage) -> Option<(&'static str, String)> {
     }
 }
 
+fn warn_of_missing_usage(group: &str, infos: &[TopicInfo]) {
+    let missing = infos.iter().filter(|info| info.usage.is_none()).count();
+    if missing > 0 {
+        output::warning(format!(
+            "{group} reported no size for {missing} of {} topics, because of a timeout, a read error or an earlier release; \
+             try a longer --timeout",
+            infos.len()
+        ));
+    }
+}
+
 fn print_copies(options: &GlobalOptions, found: Vec<(String, Vec<TopicInfo>)>) -> CliResult {
+    found.iter().for_each(|(group, infos)| warn_of_missing_usage(group, infos));
     let (mut rows, mut values) = (Vec::new(), Vec::new());
     for ((namespace, name), infos) in by_name(found) {
         for (group, info) in infos {
-            // Brokers of earlier releases report no usage.
             let (kind, usage) = (topic_type::name(info.message_type), info.usage.as_ref());
             let (holder_name, held_by) = usage.and_then(holder).unzip();
             let (bytes, needed) = usage.map(|usage| (usage.bytes, usage.needed_messages)).unzip();

@@ -16,8 +16,6 @@ use crate::topics::message_type;
 
 pub(super) const FORMAT: &str = "raftmq-metadata";
 pub(super) const VERSION: u32 = 1;
-/// What a copy without its own retention counts as when the longest is chosen: the default of `retention.file_reserved_s`.
-const DEFAULT_RETENTION_S: u64 = 72 * topic_retention::HOUR_S;
 
 /// Reading leaves the entries as values, so that an error can name the entry.
 #[derive(Serialize, Deserialize)]
@@ -103,11 +101,10 @@ impl TopicEntry {
             name: name.1.clone(),
             r#type: topic_type::name(kind).to_owned(),
             placement: placement_of(&copies),
+            // The brokers' default may be longer than any other, and an import must shorten none.
             retention_s: copies
                 .iter()
-                .map(|(_, copy)| copy.own_retention_s())
-                .max_by_key(|own| own.unwrap_or(DEFAULT_RETENTION_S))
-                .flatten(),
+                .try_fold(0, |longest, (_, copy)| Some(copy.own_retention_s()?.max(longest))),
             copies: copies.iter().map(copy).collect(),
         }
     }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mq_protocol::internal::topic_retention;
 use mq_protocol::plan::is_derived;
 use mq_runtime::clock::SystemClock;
 use serde_json::json;
@@ -50,9 +51,9 @@ pub(crate) async fn run(options: &GlobalOptions, export: &Export) -> CliResult {
                 display(name)
             ));
         }
-        if cluster.topic(name).windows(2).any(|pair| pair[0].1.retention_s != pair[1].1.retention_s) {
+        if let Some(copies) = topic_retention::difference(&cluster.topic(name)) {
             output::warning(format!(
-                "the copies of topic {} differ in retention; the longest is exported, with the default counted as 72 h",
+                "the copies of topic {} differ in retention ({copies}); the longest is exported, or none if one is the default",
                 display(name)
             ));
         }

@@ -58,15 +58,12 @@ fn renaming(text: &str) -> Result<(String, String), String> {
 }
 
 pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
-    let mut definitions = files::read(&[&import.paths[..], &import.file_path[..]].concat())?;
+    let definitions = files::read(&[&import.paths[..], &import.file_path[..]].concat())?;
     let named: Vec<_> =
         import.broker_groups.iter().chain(import.renamings.iter().map(|(_, new)| new)).cloned().collect();
     let groups = options.all_broker_groups(&named).await?;
     let mut cluster = read_cluster(&groups, "nothing was imported").await?;
-    cluster.inventory.ignores_placements = !groups.have_level(TOPIC_PLACEMENT).await;
-    if !groups.have_level(TOPIC_RETENTION).await {
-        rocketmq::drop_reserve_time(&mut definitions);
-    }
+    read_levels(&mut cluster).await;
     let (planner, mut entries) = plan(import, &mut cluster.inventory, &definitions)?;
 
     let mut invalid = 0;
@@ -90,6 +87,13 @@ pub(crate) async fn run(options: &GlobalOptions, import: &Import) -> CliResult {
     failure.map_or(Ok(()), |error| {
         Err(CliError::from(error).with_note("the import is incomplete; repeat the command to complete it"))
     })
+}
+
+/// Records which features the broker groups lack.
+pub(crate) async fn read_levels(Cluster { groups, inventory, .. }: &mut Cluster) {
+    let (placement, retention) =
+        tokio::join!(groups.have_level(TOPIC_PLACEMENT), groups.have_level(TOPIC_RETENTION));
+    (inventory.ignores_placements, inventory.lacks_topic_retention) = (!placement, !retention);
 }
 
 fn plan<'a>(
@@ -120,10 +124,8 @@ pub(crate) fn preview(mut cluster: Inventory, export: &Value) -> CliResult<Vec<E
 
 /// Imports the valid items in an export of RocketMQ.
 pub(crate) async fn valid_items(mut cluster: Cluster, export: &Value) -> CliResult<Vec<Entry>> {
-    let (import, mut definitions) = of_export(export)?;
-    if !cluster.groups.have_level(TOPIC_RETENTION).await {
-        rocketmq::drop_reserve_time(&mut definitions);
-    }
+    let (import, definitions) = of_export(export)?;
+    read_levels(&mut cluster).await;
     let (planner, mut entries) = plan(&import, &mut cluster.inventory, &definitions)?;
     apply(&cluster, &planner, &mut entries).await.map_or(Ok(entries), |error| Err(error.into()))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use mq_protocol::feature_level::TOPIC_RETENTION;
 use mq_protocol::internal::RETENTION_S_MAX;
 use mq_protocol::internal::topic_retention::HOURS_MAX;
 use mq_protocol::names::{self, Problem};
@@ -204,18 +203,6 @@ fn topic(
     Ok(Topic { message_type: kind, retention_s, layout: layout(queues) })
 }
 
-/// Drops `reserve.time` from the topics of RocketMQ, for a cluster that has no retention per topic.
-pub(super) fn drop_reserve_time(definitions: &mut Definitions) {
-    for Item { definition, notes, .. } in &mut definitions.topics {
-        if let Ok(Topic { retention_s, layout: Layout::PerBroker(_) | Layout::Total(_), .. }) = definition
-            && retention_s.take().is_some_and(|seconds| seconds > 0)
-        {
-            notes.retain(|note| !note.starts_with(RESERVE_TIME));
-            notes.push(format!("{RESERVE_TIME} is not supported below feature level {TOPIC_RETENTION}"));
-        }
-    }
-}
-
 /// Converts `reserve.time` to seconds. RocketMQ has no upper limit, so a longer time becomes the longest retention.
 fn reserve_time(value: &Value, notes: &mut Vec<String>) -> Result<u64, String> {
     let text = scalar(value);
@@ -225,13 +212,6 @@ fn reserve_time(value: &Value, notes: &mut Vec<String>) -> Result<u64, String> {
                 "{RESERVE_TIME} {text} becomes {HOURS_MAX}: a longer retention is not supported"
             ));
             Ok(RETENTION_S_MAX)
-        }
-        Ok(seconds @ 1..) => {
-            notes.push(format!(
-                "{RESERVE_TIME} {text} becomes its retention, after which even unconsumed messages are deleted; RocketMQ applies \
-                 it only to tiered storage"
-            ));
-            Ok(seconds)
         }
         result => result,
     }

@@ -60,7 +60,10 @@ pub(super) fn export(old: &RocketMq, new: &Inventory) -> Value {
 pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
     let export = export(&view.old, &view.new.inventory);
     let entries = match cx.dry_run {
-        true => import::preview(view.new.inventory.clone(), &export)?,
+        true => {
+            import::read_levels(&mut view.new).await;
+            import::preview(view.new.inventory.clone(), &export)?
+        }
         false => import::valid_items(cx.cluster().await?, &export).await?,
     };
     for entry in

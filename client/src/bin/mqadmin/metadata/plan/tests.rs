@@ -104,4 +104,9 @@ fn reserve_time_becomes_the_retention() {
     let forever = reserve("t", "9223372036854775807");
     assert_eq!(forever.details, ["a, b: retention from default to 3650d"]);
     assert!(forever.notes[0].contains("becomes 87600"), "{:?}", forever.notes);
+
+    let earlier = Inventory { lacks_topic_retention: true, ..catalog([6, 6]) };
+    let dropped = plan(&earlier, &json!([{ "topicName": "t", "attributes": { "+reserve.time": "48" } }]), "");
+    assert_eq!(dropped.outcome, Outcome::Unchanged);
+    assert_eq!(dropped.notes, ["reserve.time is not supported below feature level 13"]);
 }

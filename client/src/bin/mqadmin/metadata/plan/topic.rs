@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use mq_protocol::cluster::{PutTopicRequest, TopicInfo};
-use mq_protocol::feature_level::TOPIC_PLACEMENT;
+use mq_protocol::feature_level::{TOPIC_PLACEMENT, TOPIC_RETENTION};
 use mq_protocol::plan::{self, Inventory, Plan, PlanError, Request, Scope, Step, TopicSpec, placement_of};
 use mq_protocol::topic_type::{self, takes_fifo};
 
 use super::{Changes, Planner, difference};
 use crate::metadata::{Copies, Layout, Name, Queues, Topic};
 use crate::output::permission_name;
-use crate::topic_retention;
+use crate::topic_retention::{self, RESERVE_TIME};
 use crate::topics::QUEUES_MAX;
 
 impl Planner<'_> {
@@ -28,7 +28,7 @@ impl Planner<'_> {
             namespace: name.0.clone(),
             name: name.1.clone(),
             message_type: Some(message_type),
-            retention_s: topic.retention_s,
+            retention_s: retention(cluster, topic, &mut notes),
             allow_reorder: self.import.allow_reorder,
             ..PutTopicRequest::default()
         });
@@ -103,6 +103,23 @@ impl Planner<'_> {
         notes.retain(|note| seen.insert(note.clone()));
         Ok((copies, if is_fifo { groups } else { Vec::new() }))
     }
+}
+
+/// Returns the retention to request. RocketMQ works without a topic's `reserve.time`, so that is dropped if the cluster lacks the feature.
+fn retention(cluster: &Inventory, topic: &Topic, notes: &mut Vec<String>) -> Option<u64> {
+    let seconds = topic.retention_s?;
+    if seconds == 0 || matches!(topic.layout, Layout::Exact { .. }) {
+        return Some(seconds);
+    } else if cluster.lacks_topic_retention {
+        notes.push(format!("{RESERVE_TIME} is not supported below feature level {TOPIC_RETENTION}"));
+        return None;
+    }
+    notes.push(format!(
+        "{RESERVE_TIME} becomes a retention of {}, after which even unconsumed messages are deleted; RocketMQ applies it only to \
+         tiered storage",
+        topic_retention::display(seconds)
+    ));
+    Some(seconds)
 }
 
 /// Finds what a broker would reject, so that an invalid file changes nothing.
