@@ -37,8 +37,8 @@ pub(crate) struct Context {
     pub proposal_blocks: Arc<AtomicUsize>,
     pub stopping: AtomicBool,
     pub running: RwLock<Option<Arc<Running>>>,
-    /// Held while a snapshot is received. After the disk ran full, holds the earliest time of the next attempt.
-    pub installing: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    /// Held while a snapshot is received. After the disk ran full, holds the earliest time of the next attempt, and the pause until then.
+    pub installing: tokio::sync::Mutex<Option<(tokio::time::Instant, std::time::Duration)>>,
     /// Held by each blocking operation on the staged snapshot, which may outlive a cancelled transfer.
     pub staging: Arc<tokio::sync::Mutex<()>>,
     pub transfers: Transfers,

@@ -103,13 +103,13 @@ async fn receive(
     if applied(&running).is_some_and(|applied| applied.index >= last.index) {
         return Ok(Received::Installed(leader));
     }
-    let Ok(mut retry_after) = cx.installing.try_lock() else {
+    let Ok(mut backoff) = cx.installing.try_lock() else {
         return Err(unavailable("this member is already receiving a snapshot"));
     };
     if cx.endpoint.is_witness {
         return skip_to(&owner, running, (last, membership), leader).await;
     }
-    if retry_after.is_some_and(|until| until > Instant::now()) {
+    if backoff.is_some_and(|(until, _)| until > Instant::now()) {
         return Err(Status::resource_exhausted("a recent snapshot ran out of disk space"));
     }
     let peer = cx.endpoint.peers.get(&raft_address).map_err(Status::invalid_argument)?;
@@ -123,8 +123,10 @@ async fn receive(
         Err(FetchError::Peer(reason)) => return Err(unavailable(reason)),
         Err(FetchError::NoSpace(reason)) => {
             tracing::error!(group = %cx.config.group, reason, "not enough disk space for a snapshot");
-            // Each attempt would fill the disk again.
-            *retry_after = Some(Instant::now() + cx.config.timers.transfer_silence * 2);
+            // Each attempt would fill the disk again, but the first failure may have made the member free its space.
+            let silence = cx.config.timers.transfer_silence;
+            let pause = backoff.map_or(silence / 6, |(_, pause)| (pause * 2).min(silence * 2));
+            *backoff = Some((Instant::now() + pause, pause));
             return Err(Status::resource_exhausted(reason));
         }
         Err(FetchError::Local(error)) => {
@@ -132,6 +134,7 @@ async fn receive(
             return Err(unavailable(error));
         }
     };
+    *backoff = None;
     // A new member knows no peer yet, and needs one if the installed state turns out to be corrupt.
     if cx.endpoint.local.peers().is_empty() {
         let known = KnownMember { node: format!("node {from}"), raft_address, ..KnownMember::default() };

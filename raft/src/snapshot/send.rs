@@ -61,7 +61,7 @@ pub(crate) async fn send_snapshot(
         let target = receiver.id;
         let result = try_send(endpoint, receiver, vote, snapshot).await;
         // Another health check reports a member that cannot be reached.
-        let failure = result.as_ref().err().filter(|error| matches!(error, SendError::Broken(_)));
+        let failure = result.as_ref().err().filter(|error| !matches!(error, SendError::Unreachable(_)));
         endpoint.tasks.record_for(Task::auxiliary("send a snapshot to member"), &target.to_string(), failure);
         if let Err(reason) = &result {
             tracing::warn!(group = %endpoint.local.group, target, %reason, "failed to send a snapshot");
@@ -72,7 +72,7 @@ pub(crate) async fn send_snapshot(
     tokio::select! {
         result = result => match result {
             Ok(vote) => Ok(SnapshotResponse::new(vote)),
-            Err(SendError::Unreachable(reason)) => {
+            Err(SendError::Unreachable(reason) | SendError::NoSpace(reason)) => {
                 Err(StreamingError::Unreachable(Unreachable::from_string(reason)))
             }
             Err(SendError::Broken(reason)) => Err(StreamingError::Network(NetworkError::from_string(reason))),
@@ -87,11 +87,16 @@ enum SendError {
     Unreachable(String),
     #[error("{0}")]
     Broken(String),
+    #[error("{0}; free or enlarge that member's disk")]
+    NoSpace(String),
 }
 
 impl From<Status> for SendError {
     fn from(status: Status) -> Self {
-        Self::Unreachable(status.to_string())
+        match status.code() {
+            tonic::Code::ResourceExhausted => Self::NoSpace(status.message().to_owned()),
+            _ => Self::Unreachable(status.to_string()),
+        }
     }
 }
 

@@ -150,6 +150,14 @@ async fn assert_cleaned_up_and_retried(disk: FullDisk) {
     let status = cluster.group(follower).status();
     assert_eq!((status.term, cluster.group(leader).status().term), (term, term), "no election");
     assert!(cluster.member(follower).fatal.lock().is_none());
+    until("the leader reports the full disk", || {
+        cluster
+            .group(leader)
+            .task_findings()
+            .iter()
+            .any(|finding| finding.text.contains("enlarge that member's disk"))
+    })
+    .await;
     disk.full.store(false, Ordering::Relaxed);
     wait_caught_up(&cluster, follower, last).await;
     cluster.set_file_system(follower, Arc::new(OsFileSystem));

@@ -85,10 +85,12 @@ fn load(shared: &Shared) -> Result<(), StoreError> {
     let mut files = Vec::new();
     for name in shared.fs.read_dir(&shared.dir)? {
         let path = shared.dir.join(&name);
-        match IndexFile::load(shared.fs.as_ref(), &path).and_then(|file| validate(shared, &name, file)) {
+        let loaded = IndexFile::load(shared.fs.as_ref(), &path);
+        let is_purged = loaded.as_ref().is_ok_and(|file| file.header.segment < shared.log.physical_start());
+        match loaded.and_then(|file| validate(shared, &name, file)) {
             Ok(file) => files.push(file),
             Err(error) => {
-                if !name.ends_with(TMP) {
+                if !is_purged && !name.ends_with(TMP) {
                     tracing::warn!(%error, "invalid index file; rebuilding it");
                 }
                 remove_path(&*shared.fs, &path)?;
