@@ -297,7 +297,7 @@ impl BrokerApply {
         if !trims.is_empty() {
             let first_at = |queue, below| self.shared.queues.first_at(queue, below);
             let accepted = self.machine.accept_trims(&trims, first_at, &mut self.batch)?;
-            self.trim(accepted, id)?;
+            self.trim(accepted, &BTreeMap::new(), id)?;
         }
         floor.map_or(Ok(()), |floor| self.purge(floor, id))?;
         trim_all.iter().try_for_each(|command| self.trim_all(command, id))?;
@@ -337,7 +337,11 @@ impl BrokerApply {
         self.machine.drop_below(floor.offset, &mut self.batch).map_err(apply_error)?;
         let queues = &self.shared.queues;
         let trim = |queue| Ok((queue, (floor.offset, queues.first_at(queue, floor.offset)?)));
-        self.trim(queues.queues().into_iter().map(trim).collect::<Result<_, StoreError>>()?, id)?;
+        self.trim(
+            queues.queues().into_iter().map(trim).collect::<Result<_, StoreError>>()?,
+            &BTreeMap::new(),
+            id,
+        )?;
         self.shared.records.kept.purge(floor.offset);
         self.shared.index.drop_below(floor.offset);
         self.retention.raise(floor.index, floor.offset);
@@ -351,25 +355,32 @@ impl BrokerApply {
             (retained.due_time(), retained.sealed_end())
         };
         let trims = self.shared.trims(&*self.store.state(), command, bounds)?.queues;
+        let mut starts = BTreeMap::new();
         for (queue, (below, _)) in &trims {
-            self.machine.retained.write().released.trim(*queue, *below, &mut self.batch);
+            let released = &mut self.machine.retained.write().released;
+            starts.insert(*queue, released.trimmed_below(*queue));
+            released.trim(*queue, *below, &mut self.batch);
         }
-        self.trim(trims, id)
+        self.trim(trims, &starts, id)
     }
 
     /// Advances queues to a physical offset and a minimum each, with their cursors and deliveries. A crash before this further
     /// batch is safe: a restart begins at a checkpoint, and none is taken between the batches of one frame.
+    ///
+    /// A queue has no run below its offset in `starts`, which saves a scan across the tombstones of earlier trims.
     fn trim(
         &mut self,
         trims: BTreeMap<QueueId, (LogOffset, QueueOffset)>,
+        starts: &BTreeMap<QueueId, LogOffset>,
         id: EntryId,
     ) -> Result<(), ApplyError> {
         let (state, mut minimums, mut effects) = (self.store.state(), BTreeMap::new(), Effects::default());
         for (queue, (below, min)) in trims {
             self.shared.queues.raise_minimum(queue, min);
+            let segments = starts.get(&queue).copied().unwrap_or_default()..below;
             self.machine
                 .topics
-                .uncount(queue, queue_ranges::drop_runs(&*state, queue, below, &mut self.batch)?);
+                .uncount(queue, queue_ranges::drop_runs(&*state, queue, segments, &mut self.batch)?);
             minimums.insert(queue, min);
         }
         let skipped = self.machine.raise_minimums(&minimums, &mut self.batch, &mut effects);

@@ -130,8 +130,8 @@ impl Worker {
     }
 
     /// Returns a function that pauses when a pause is due, unless the work that began at `since` has become urgent.
-    fn pacer(&self, since: Instant, is_in_the_way: impl Fn() -> bool) -> impl Fn() {
-        let is_urgent = move || self.kept.is_urgent() || since.elapsed() >= PACED_MAX || is_in_the_way();
+    fn pacer(&self, since: Instant, delays_other_work: impl Fn() -> bool) -> impl Fn() {
+        let is_urgent = move || self.kept.is_urgent() || since.elapsed() >= PACED_MAX || delays_other_work();
         let pace = Pace::start();
         move || pace.step_with(|| if is_urgent() { Duration::ZERO } else { PAUSE })
     }

@@ -154,15 +154,15 @@ fn unplaced_in(state: &dyn State, range: Range<LogOffset>) -> Result<Vec<LogOffs
     Ok(found)
 }
 
-/// Drops a queue's runs in the segments below `below`, and returns their size. All earlier changes must be in the store.
+/// Drops a queue's runs in a range of segments, and returns their size. All earlier changes must be in the store.
 pub(crate) fn drop_runs(
     state: &dyn State,
     queue: QueueId,
-    below: LogOffset,
+    segments: Range<LogOffset>,
     batch: &mut WriteBatch,
 ) -> Result<Size, StoreError> {
     let mut dropped = Size::default();
-    scan_runs(state, queue, LogOffset(0)..below, &mut |run, size| {
+    scan_runs(state, queue, segments, &mut |run, size| {
         batch.delete(QUEUE_RANGES, &run_key(queue, run.segment));
         dropped += size;
         true

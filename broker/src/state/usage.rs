@@ -9,7 +9,7 @@ use mq_store::{QueueId, QueueOffset, State, StoreError};
 
 use super::catalog::Topic;
 use super::keys::{QUEUES, queue_key};
-use super::needs::Need;
+use super::needs::{Need, Needs};
 use super::topics::size_of;
 use super::view::{Shared, StateView};
 
@@ -31,8 +31,11 @@ pub(crate) struct Usage {
 impl StateView {
     /// Measures these topics. Blocks on disk I/O.
     pub(crate) fn measure(&self, topics: &[Arc<Topic>]) -> Result<Vec<Usage>, StoreError> {
+        self.measure_with(&self.shared().needs(), topics)
+    }
+
+    fn measure_with(&self, needs: &Needs<'_>, topics: &[Arc<Topic>]) -> Result<Vec<Usage>, StoreError> {
         let shared = self.shared();
-        let needs = shared.needs();
         let measure = |state: &dyn State, topic: &Topic| {
             let (mut usage, mut most) = (Usage::default(), 0);
             for (queue, min, next) in shared.filled_queues(topic) {
@@ -52,11 +55,11 @@ impl StateView {
         shared.with_state(|state| topics.iter().map(|topic| measure(state, topic)).collect())
     }
 
-    /// Like [`Self::measure`], for a response. Calls `go_on` between topics, and leaves out the rest once that returns false.
+    /// Like [`Self::measure`], for a response. Calls `should_continue` between topics, and leaves out the rest once that returns false.
     pub(crate) fn usage(
         &self,
         topics: &[Arc<Topic>],
-        go_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Vec<TopicUsage>, StoreError> {
         let describe = |(topic, usage): (&Arc<Topic>, Usage)| {
             let group = usage.need.and_then(|need| self.group_by_id(need.group?.id));
@@ -75,9 +78,10 @@ impl StateView {
                     .unwrap_or_default(),
             }
         };
-        let mut all = Vec::with_capacity(topics.len());
-        for some in topics.chunks(TOPICS_PER_STEP).take_while(|_| go_on()) {
-            all.extend(some.iter().zip(self.measure(some)?).map(describe));
+        let shared = self.shared();
+        let (needs, mut all) = (shared.needs(), Vec::with_capacity(topics.len()));
+        for some in topics.chunks(TOPICS_PER_STEP).take_while(|_| should_continue()) {
+            all.extend(some.iter().zip(self.measure_with(&needs, some)?).map(describe));
         }
         Ok(all)
     }

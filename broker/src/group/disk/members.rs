@@ -59,6 +59,13 @@ pub(crate) enum Undeleted {
     KeptFiles(u64),
 }
 
+impl Undeleted {
+    /// Segments come first. `unsettled` has the bytes of a member's kept files, if they include replaced ones.
+    pub(crate) fn of(log_start: LogOffset, floor: LogOffset, unsettled: Option<u64>) -> Option<Self> {
+        if log_start < floor { Some(Self::Segments(log_start)) } else { unsettled.map(Self::KeptFiles) }
+    }
+}
+
 /// The disk of another member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemberDisk<'a> {
@@ -114,12 +121,8 @@ impl MemberMonitor {
         kept_bytes: u64,
     ) -> impl Iterator<Item = MemberDisk<'a>> {
         self.reachable(status).map(move |(member, report, progress)| {
-            let undeleted = match progress.log_start < floor {
-                true => Some(Undeleted::Segments(progress.log_start)),
-                false => {
-                    (progress.kept_bytes > kept_bytes).then_some(Undeleted::KeptFiles(progress.kept_bytes))
-                }
-            };
+            let unsettled = Some(progress.kept_bytes).filter(|bytes| *bytes > kept_bytes);
+            let undeleted = Undeleted::of(progress.log_start, floor, unsettled);
             MemberDisk { node: &member.node, used_percent: report.used_percent, undeleted }
         })
     }
@@ -180,9 +183,9 @@ impl MemberMonitor {
         report.filter(|report| report.received_at.elapsed() < REPORT_TTL)
     }
 
-    /// Returns the highest disk usage among the other reachable members.
+    /// Returns the highest disk usage among the other members that run the group. No purge frees the disk of a stopped one.
     pub(crate) fn max_used_percent(&self, status: &GroupStatusView) -> u64 {
-        peers(status).filter_map(|member| Some(self.fresh_report(member)?.used_percent)).max().unwrap_or(0)
+        self.reachable(status).map(|(_, report, _)| report.used_percent).max().unwrap_or(0)
     }
 
     /// Returns the least free space among the other members that will apply the next entry, once they have `kept_bytes` too. A member
@@ -389,6 +392,16 @@ mod tests {
     }
 
     #[test]
+    fn the_disk_of_a_stopped_member_causes_no_purge() {
+        let monitor = monitor(&[("n2", 40), ("n3", 95)]);
+        for (address, is_peer) in [("n2", true), ("n3", false)] {
+            let progress = MemberProgress { is_peer, ..monitor.progress("", address) };
+            monitor.progress.lock().insert((String::new(), address.to_owned()), progress);
+        }
+        assert_eq!(monitor.max_used_percent(&status()), 40);
+    }
+
+    #[test]
     fn sends_need_free_space_on_a_quorum() {
         let is_full = DiskReport::is_above_watermark;
         let full =
@@ -424,6 +437,5 @@ mod tests {
         assert!(!active_within("n3", Duration::ZERO));
         assert_eq!(monitor.min_matched(&status(), Duration::from_secs(60)), LogIndex(10));
         assert_eq!(monitor.min_matched(&status(), Duration::ZERO), LogIndex(u64::MAX));
-        assert_eq!(monitor.max_used_percent(&status()), 10);
     }
 }

@@ -99,7 +99,7 @@ pub(super) fn largest(
     Ok(Some(format!("{} are still needed, and {} of them because {holder}", in_units(all), in_units(bytes))))
 }
 
-fn in_units(bytes: u64) -> String {
+pub(super) fn in_units(bytes: u64) -> String {
     match bytes {
         ..0xa0_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
         _ => format!("{} MiB", bytes >> 20),

@@ -41,6 +41,8 @@ const MEMBER_WAIT_UNDER_PRESSURE: Duration = Duration::from_secs(10);
 const SLOW_PASS: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 10;
 const IDLE_MAX: Duration = Duration::from_secs(120);
+/// A group with less than this fraction of a disk is not what fills it.
+const SMALL_SHARE: u64 = 20;
 /// A smaller open segment is not worth sealing.
 const SEAL_BYTES_MIN: u64 = 4 << 20;
 
@@ -169,7 +171,14 @@ impl Retention {
     pub(crate) fn finding(&self, group: &BrokerGroup) -> Option<Finding> {
         let ((term, cause), status) = (self.blocked.lock().get(&group.name).cloned()?, group.raft.status());
         let (name, used, limit) = (&group.name, self.used_percent(group, &status), self.disk.refuse_percent);
+        let bytes =
+            status.log_end.0.saturating_sub(status.log_start.0) + group.open().ok()?.view.kept_bytes();
         let text = match policy::is_under_pressure(&self.disk, used) {
+            true if bytes < group.disk.size() / SMALL_SHARE => format!(
+                "{name} has only {} on a disk that is {used}% full, so look for other broker groups or files there; it cannot free \
+                 more, because {cause}",
+                holders::in_units(bytes)
+            ),
             true => format!("{name} cannot free a disk that is {used}% full, because {cause}"),
             false => format!(
                 "{name} has a disk that is {used}% full, and may reject sends at {limit}%, because {cause}"
@@ -263,10 +272,8 @@ impl Retention {
         status: &'a GroupStatusView,
     ) -> impl Iterator<Item = MemberDisk<'a>> + use<'a> {
         let (floor, kept_bytes) = (view.floor().offset, view.kept_bytes());
-        let undeleted = match status.log_start < floor {
-            true => Some(Undeleted::Segments(status.log_start)),
-            false => (!view.shared().records.kept.is_settled()).then_some(Undeleted::KeptFiles(kept_bytes)),
-        };
+        let unsettled = (!view.shared().records.kept.is_settled()).then_some(kept_bytes);
+        let undeleted = Undeleted::of(status.log_start, floor, unsettled);
         let own = MemberDisk { node: &self.node, used_percent: group.disk.used_percent(), undeleted };
         std::iter::once(own).chain(self.members.disks(status, floor, kept_bytes))
     }
@@ -295,12 +302,18 @@ impl Retention {
     /// the rest of the log.
     pub(crate) async fn run_pass(&self, pass: Pass<'_>) -> Result<(PurgeResult, Option<String>), PassError> {
         let (group, status) = (pass.group, pass.group.raft.status());
+        let overdue = self.overdue_deletion(group);
         let result = match status.feature_level >= feature_level::KEPT_FILES {
-            true => self.thin(pass).await,
+            true => self.thin(pass, overdue.is_some()).await,
             false => self.purge(pass).await,
         };
         let used = self.used_percent(group, &status);
-        let overdue = self.overdue_deletion(group);
+        let result = match (result, &overdue) {
+            (Err(PassError::Kept(NOT_DELETED | NO_SPACE_YET)), Some(cause)) => {
+                Err(PassError::Blocked(cause.clone()))
+            }
+            (result, _) => result,
+        };
         let cause = match &result {
             _ if overdue.is_some() => overdue,
             Err(PassError::Blocked(cause)) if policy::is_under_pressure(&self.disk, used) => {
@@ -355,11 +368,6 @@ impl Retention {
             return Err(PassError::Blocked(cause.to_owned()));
         }
         Ok(open)
-    }
-
-    /// Explains a wait for the deletion of purged segments, with `reason` unless that is overdue.
-    fn waiting_for_deletion(&self, group: &BrokerGroup, reason: &'static str) -> PassError {
-        self.overdue_deletion(group).map_or(PassError::Kept(reason), PassError::Blocked)
     }
 
     /// Names a member that has made no progress for too long in deleting what is purged, unless it is another one with enough space.

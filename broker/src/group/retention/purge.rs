@@ -99,11 +99,7 @@ impl Retention {
         let mut free = unpinned().await?;
         let is_under_pressure = policy::is_under_pressure(&self.disk, input.used_percent);
         if is_under_pressure && !input.last_purge_done {
-            return if free > 0 {
-                Ok(free)
-            } else {
-                Err(self.waiting_for_deletion(pass.group, NO_SPACE_YET))
-            };
+            return if free > 0 { Ok(free) } else { Err(PassError::Kept(NO_SPACE_YET)) };
         }
         let (state, rest, budget) =
             (view.clone(), input.segments[free..count].to_vec(), self.copy_budget(pass.group, view));
@@ -173,7 +169,7 @@ impl Retention {
         {
             PassError::Blocked(LAGGING_MEMBER.to_owned())
         } else if !input.last_purge_done {
-            self.waiting_for_deletion(pass.group, NOT_DELETED)
+            PassError::Kept(NOT_DELETED)
         } else if !policy::is_under_pressure(&self.disk, input.used_percent) {
             PassError::Kept(NOT_EXPIRED)
         } else if let Some(Settled { holder, .. }) = settled {

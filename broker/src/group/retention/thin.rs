@@ -39,15 +39,20 @@ impl Situation {
 }
 
 impl Retention {
-    pub(super) async fn thin(&self, pass: Pass<'_>) -> Result<(PurgeResult, Option<String>), PassError> {
-        let (mut now, mut is_sealed) = (self.situation(pass)?, false);
+    /// `is_overdue` says that a member has long been unable to delete what is purged.
+    pub(super) async fn thin(
+        &self,
+        pass: Pass<'_>,
+        is_overdue: bool,
+    ) -> Result<(PurgeResult, Option<String>), PassError> {
+        let (mut now, mut is_sealed) = (self.situation(pass, is_overdue)?, false);
         let proposal = loop {
             let proposal = self.propose_trims(pass, &now, pass.options).await?;
             if is_sealed || !self.is_worth_sealing(pass, &now, &proposal.plan).await? {
                 break proposal;
             }
             pass.seal(now.input.due_time).await?;
-            (now, is_sealed) = (self.situation(pass)?, true);
+            (now, is_sealed) = (self.situation(pass, is_overdue)?, true);
         };
         let (mut plan, knows_subscriptions) = self.trim(pass, &now, proposal).await?;
         if plan.is_empty() {
@@ -61,11 +66,11 @@ impl Retention {
         Ok((result, holder))
     }
 
-    fn situation(&self, Pass { group, .. }: Pass<'_>) -> Result<Situation, BrokerError> {
+    fn situation(&self, Pass { group, .. }: Pass<'_>, is_overdue: bool) -> Result<Situation, BrokerError> {
         let (view, used) = (&group.open()?.view, Self::settings_of(group)?);
         let input = self.input(group, &used, view, view.sealed_segments());
-        // A trim of settled entries may shrink a file that does not fit.
-        let must_shrink = view.shared().records.kept.lacks_space();
+        // A trim of settled entries may shrink a file that does not fit, here or on another member.
+        let must_shrink = is_overdue || view.shared().records.kept.lacks_space();
         let is_urgent = policy::is_under_pressure(&self.disk, input.used_percent)
             && (input.last_purge_done || must_shrink);
         Ok(Situation {
@@ -182,8 +187,9 @@ impl Retention {
             trims = blocking(move || layout.trims(&command)).await?;
         }
         for step in trims.steps(command, STEP_RUNS) {
-            let later = self.situation(pass)?;
-            if (&later.used, later.dead_letter_reserved_s) != (&now.used, now.dead_letter_reserved_s) {
+            if Self::settings_of(pass.group)? != now.used
+                || pass.group.settings().dead_letter_reserved_s != now.dead_letter_reserved_s
+            {
                 return Err(PassError::Kept("the retention settings have just changed"));
             }
             pass.propose(vec![time_item(now.input.due_time), encode_command(command::TRIM_ALL, &step)])
@@ -217,7 +223,7 @@ impl Retention {
         plan.limit((budget, segment_size.max(COPY_BYTES_MIN)), KEPT_FILES_MAX.saturating_sub(files));
         if plan.is_empty() {
             return Err(match now.input.last_purge_done {
-                false => self.waiting_for_deletion(group, NO_SPACE_YET),
+                false => PassError::Kept(NO_SPACE_YET),
                 true if least <= budget => PassError::Blocked(format!(
                     "it has {files} kept files, the limit; run `mqadmin topic list`, and consume or delete what holds old messages"
                 )),
@@ -264,7 +270,7 @@ impl Retention {
         } else if is_held_back && !self.propose_trims(pass, now, past_members).await?.plan.is_empty() {
             return Ok(PassError::Blocked(LAGGING_MEMBER.to_owned()));
         } else if !input.last_purge_done {
-            return Ok(self.waiting_for_deletion(pass.group, NOT_DELETED));
+            return Ok(PassError::Kept(NOT_DELETED));
         }
         let has_files = pass.group.open()?.view.kept_bytes() > 0;
         let idle = match (input.segments.is_empty(), self.sealable(pass)) {

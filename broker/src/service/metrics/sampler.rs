@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::pending::PendingScans;
 use super::storage::Measurements;
-use super::usage::Measurement;
+use super::usage::GroupUsage;
 use super::{is_serving_leader, lag};
 use crate::service::BrokerService;
 use crate::service::admin::AdminService;
@@ -48,10 +48,10 @@ pub(crate) async fn run(admin: Arc<AdminService>, stop: CancellationToken) {
 /// Samples the broker groups that this node leads, and returns their scans. Blocks on disk I/O.
 fn sample_leaders(
     admin: &AdminService,
-    mut previous: FxHashMap<String, (PendingScans, Measurement)>,
+    mut previous: FxHashMap<String, (PendingScans, GroupUsage)>,
     pace: &Pace,
     stop: &CancellationToken,
-) -> FxHashMap<String, (PendingScans, Measurement)> {
+) -> FxHashMap<String, (PendingScans, GroupUsage)> {
     let (mut scans, mut backlogs, mut pending) = (FxHashMap::default(), Vec::new(), Vec::new());
     let mut topics = Vec::new();
     let subscriptions = LazyCell::new(|| lag::subscriptions(admin, pace));

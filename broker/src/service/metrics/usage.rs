@@ -52,18 +52,18 @@ pub(super) struct Sample {
 
 /// The last measurement of a broker group.
 #[derive(Default)]
-pub(super) struct Measurement {
+pub(super) struct GroupUsage {
     /// The state that it describes, and when it was taken.
     taken: Option<(EntryId, Instant)>,
     pub samples: Vec<Sample>,
 }
 
-impl Measurement {
+impl GroupUsage {
     /// Measures the topics that have messages, unless the state is unchanged or was just measured. Blocks on disk I/O.
     pub(super) fn refresh(
         &mut self,
         group: &BrokerGroup,
-        go_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<(), BrokerError> {
         let view = &group.open()?.view;
         let applied = view.applied();
@@ -71,7 +71,7 @@ impl Measurement {
             return Ok(());
         }
         let topics = view.topics();
-        let measured = topics.iter().zip(view.usage(&topics, go_on)?);
+        let measured = topics.iter().zip(view.usage(&topics, should_continue)?);
         let samples = measured.filter(|(_, usage)| usage.bytes > 0 || usage.needed_messages > 0).map(
             |(topic, usage)| Sample {
                 group: group.name.clone(),
