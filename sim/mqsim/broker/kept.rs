@@ -1,6 +1,8 @@
 //! Messages that outlast their segments in kept files.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use mq_client::admin::Scope;
 use mq_model::{Cause, Checked, Place, require, violation};
@@ -18,12 +20,28 @@ use super::{Outcome, Patience, Run, note, servers, verify_body};
 static BULK: TopicPlan = TopicPlan { name: "bulk", kind: MessageType::Normal };
 const BULK_READER: &str = "bulk-reader";
 const BULK_BYTES: u64 = 8_000;
+/// With this much free space, a member rejects appends.
+const EXHAUSTED_FREE_BYTES: u64 = 3 << 19;
 
 /// Returns the complete kept files of a member.
 pub fn kept_files(server: &Server, broker_group: &str) -> Vec<PathBuf> {
     let dir = Path::new(DATA).join(broker_group).join("kept");
     let names = server.fs().read_dir(&dir).unwrap_or_default();
     names.into_iter().map(|name| dir.join(name)).filter(|path| path.extension().is_none()).collect()
+}
+
+/// Returns whether a path is that of a kept file which is being written.
+pub fn is_temporary(path: &Path) -> bool {
+    path.parent().is_some_and(|dir| dir.ends_with("kept")) && path.extension().is_some()
+}
+
+/// Returns the offsets of the segments that a member has, whole or as a kept file.
+fn stored_segments(server: &Server, broker_group: &str) -> BTreeSet<u64> {
+    let whole =
+        server.fs().read_dir(&Path::new(DATA).join(broker_group).join("commitlog")).unwrap_or_default();
+    let kept = kept_files(server, broker_group);
+    let kept = kept.iter().filter_map(|path| Some(path.file_name()?.to_str()?.split_once('-')?.0));
+    whole.iter().map(String::as_str).chain(kept).filter_map(|name| name.parse().ok()).collect()
 }
 
 fn contents(server: &Server, path: &Path) -> Option<Vec<u8>> {
@@ -88,6 +106,9 @@ impl Run {
                 "consumed"
             }
         };
+        if self.plan.exhausts_disks && self.cluster.stopped.is_none() && !self.recovery.has_happened {
+            self.exhaust_member().await?;
+        }
         self.fill_to(86).await?;
         // The fault of this step can fall into the thinning.
         self.audit(true).await?;
@@ -96,6 +117,43 @@ impl Run {
             self.fill_to(0).await?;
         }
         Ok(how)
+    }
+
+    /// Takes nearly all free space from one member while the others thin. It may delete segments early, but no message's second copy.
+    async fn exhaust_member(&mut self) -> Checked {
+        self.faults.cancel();
+        self.audit(true).await?;
+        // A follower may be a moment behind.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let (victim, size) =
+            (self.dice.choose(&self.cluster.brokers).expect("a broker").clone(), self.plan.disk_bytes);
+        note(&format!("{victim:?} runs out of space"));
+        victim.fs().set_capacity(size, size - victim.space().used - EXHAUSTED_FREE_BYTES);
+        self.faults.is_disturbed = true;
+        self.model().disturbed();
+        tokio::time::sleep(Duration::from_secs(self.dice.scale(10, 60))).await;
+
+        // Read before the queues' minimums, which only rise.
+        let members = self.cluster.brokers.iter().flat_map(|server| {
+            self.broker_groups.iter().map(move |name| (*name, stored_segments(server, name)))
+        });
+        let members = Vec::from_iter(members);
+        self.observe().await?;
+        self.book_purges().await?;
+        for (id, at) in self.kept_places() {
+            let offset = self.model.queue(&id).expect("it was listed").entries[at].log_offset;
+            let segment = offset - offset % self.plan.segment_size;
+            let copies =
+                members.iter().filter(|(name, stored)| *name == id.broker_group && stored.contains(&segment));
+            let copies = copies.count();
+            require!(
+                Balance,
+                copies >= 2,
+                "only {copies} members have entry {at} of {id:?}, in segment {segment}"
+            );
+        }
+        self.fill_to(0).await?;
+        self.recovered().await
     }
 
     /// Looks up a kept message by its key and by its offset id, and a purged one by its key.

@@ -121,6 +121,10 @@ pub struct Plan {
     pub server_fault_percent: u64,
     pub client_fault_percent: u64,
     pub steps: Vec<Step>,
+    /// Whether a kept file takes seconds to write, as that of a large segment does.
+    pub has_slow_copies: bool,
+    /// Whether a member may run out of space during a thinning.
+    pub exhausts_disks: bool,
 }
 
 impl Plan {
@@ -170,6 +174,9 @@ impl Plan {
             server_fault_percent: dice.pick([0, 2, 5, 15]),
             client_fault_percent: dice.pick([0, 5, 25, 75]),
             steps: draw_steps(&dice),
+            has_slow_copies: dice.percent(40) && !matches!(large, Large::Segments(_)),
+            // A larger state does not fit into the remaining space.
+            exhausts_disks: dice.percent(70) && layout != Layout::One && large == Large::Nothing,
         }
     }
 }

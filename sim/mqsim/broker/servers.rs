@@ -20,13 +20,14 @@ use mq_store::{Backend, FileSystem as _};
 use parking_lot::Mutex;
 
 use super::plan::{Layout, Plan};
-use super::{PATIENCE, usage};
+use super::{PATIENCE, kept, usage};
 use crate::node::End;
 use crate::random::{below, up_to};
 
 /// It must not exist on the real disk, where the servers look for their headroom.
 pub const DATA: &str = "/nonexistent/mqsim";
 const SYNC_TIME_MAX: Duration = Duration::from_millis(2);
+const SLOW_COPY_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The time that all clocks have skipped. `Instant`, and so Raft's timers, do not see it.
 static SKIPPED: AtomicU64 = AtomicU64::new(0);
@@ -310,11 +311,13 @@ impl Clock for Server {
 }
 
 impl Interceptor for Server {
-    fn before(&self, op: &'static str, _: &Path) {
+    fn before(&self, op: &'static str, path: &Path) {
         if Process::current().host() == self.host {
             usage::count_file_operation();
             if op.ends_with("sync") {
                 std::thread::sleep(up_to(SYNC_TIME_MAX));
+            } else if op == "open" && self.plan.has_slow_copies && kept::is_temporary(path) {
+                std::thread::sleep(up_to(SLOW_COPY_TIME_MAX));
             }
         }
     }
