@@ -16,6 +16,7 @@ use super::consume::Consumer;
 use super::plan::{GroupPlan, TopicPlan};
 use super::servers::{DATA, Server};
 use super::{Outcome, Patience, Run, note, servers, verify_body};
+use crate::node::End;
 
 static BULK: TopicPlan = TopicPlan { name: "bulk", kind: MessageType::Normal };
 const BULK_READER: &str = "bulk-reader";
@@ -85,7 +86,24 @@ impl Run {
             self.send_until_full(&BULK, 2 * self.plan.segment_size / BULK_BYTES, BULK_BYTES).await?;
         }
         self.audit(true).await?;
-        self.free_bulk().await.map(|how| Some(how.to_owned()))
+        let how = self.free_bulk().await?;
+        if self.dice.coin() {
+            self.empty_caches().await?;
+        }
+        Ok(Some(how.to_owned()))
+    }
+
+    /// Restarts the brokers, which otherwise serve the newest 16 MiB of each log from memory and not from kept files.
+    async fn empty_caches(&mut self) -> Checked {
+        self.faults.cancel();
+        self.recovered().await?;
+        for broker in &self.cluster.brokers {
+            broker.crash(End::Kill);
+            broker.start();
+        }
+        self.faults.is_disturbed = true;
+        self.model().disturbed();
+        self.recovered().await
     }
 
     async fn free_bulk(&mut self) -> Checked<&'static str> {
@@ -208,6 +226,7 @@ impl Run {
         let Some((group, path)) = self.dice.choose(shared) else { return Ok(None) };
         self.faults.cancel();
         if self.dice.percent(70) {
+            self.empty_caches().await?;
             self.lead(group, victim).await?;
         }
         let Some(intact) = contents(victim, &path) else { return Ok(Some("it is gone".to_owned())) };
