@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio_util::sync::CancellationToken;
 
+use super::freeing::{Freeing, Sample};
 use crate::group::{BrokerGroup, Groups};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,6 +49,7 @@ struct MemberProgress {
     /// Whether it belongs to this node's incarnation of the group, and runs.
     is_peer: bool,
     active_at: Instant,
+    freeing: Freeing,
 }
 
 /// What a member has yet to delete. It changes when the deletion makes progress.
@@ -66,12 +68,14 @@ impl Undeleted {
     }
 }
 
-/// The disk of another member.
+/// The disk of a member.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemberDisk<'a> {
     pub node: &'a str,
     pub used_percent: u64,
     pub undeleted: Option<Undeleted>,
+    /// Whether `used_percent` may still fall because of its latest deletion.
+    pub is_freeing: bool,
 }
 
 /// The latest status of the other members. Entries are removed when a node is no longer a member.
@@ -82,6 +86,8 @@ pub struct MemberMonitor {
     disks: Mutex<FxHashMap<String, DiskReport>>,
     /// Keyed by group and API address.
     progress: Mutex<FxHashMap<(String, String), MemberProgress>>,
+    /// Of this node's members, by group.
+    freeing: Mutex<FxHashMap<String, Freeing>>,
 }
 
 #[doc(hidden)]
@@ -90,13 +96,26 @@ pub type MembersRoom = MemberMonitor;
 
 impl Default for MemberMonitor {
     fn default() -> Self {
-        Self { started_at: Instant::now(), disks: Mutex::default(), progress: Mutex::default() }
+        Self {
+            started_at: Instant::now(),
+            disks: Mutex::default(),
+            progress: Mutex::default(),
+            freeing: Mutex::default(),
+        }
     }
 }
 
 /// Leaves out witnesses: they report no disk usage, and need no purged entries to catch up.
 fn peers(status: &GroupStatusView) -> impl Iterator<Item = &MemberView> {
     status.data_members().filter(|member| member.id != status.node_id)
+}
+
+fn own_sample(group: &BrokerGroup) -> Sample {
+    Sample {
+        log_start: group.raft.log().map(|log| log.physical_start()).unwrap_or_default(),
+        kept_bytes: group.open().map_or(0, |open| open.view.kept_bytes()),
+        free_bytes: group.disk.free_bytes(),
+    }
 }
 
 impl MemberMonitor {
@@ -123,8 +142,15 @@ impl MemberMonitor {
         self.reachable(status).map(move |(member, report, progress)| {
             let unsettled = Some(progress.kept_bytes).filter(|bytes| *bytes > kept_bytes);
             let undeleted = Undeleted::of(progress.log_start, floor, unsettled);
-            MemberDisk { node: &member.node, used_percent: report.used_percent, undeleted }
+            let is_freeing = progress.freeing.is_active;
+            MemberDisk { node: &member.node, used_percent: report.used_percent, undeleted, is_freeing }
         })
+    }
+
+    /// Returns [`MemberDisk::is_freeing`] for this node's member.
+    pub(crate) fn is_freeing(&self, group: &BrokerGroup) -> bool {
+        let polled = self.freeing.lock().get(&group.name).copied();
+        polled.is_some_and(|polled| polled.is_active || polled.after(own_sample(group)).is_active)
     }
 
     fn reachable<'a>(
@@ -175,6 +201,7 @@ impl MemberMonitor {
             kept_bytes: 0,
             is_peer: false,
             active_at: self.started_at,
+            freeing: Freeing::default(),
         })
     }
 
@@ -252,6 +279,12 @@ impl MemberMonitor {
                 return;
             }
             for (group, status) in statuses {
+                let sample = own_sample(group);
+                self.freeing
+                    .lock()
+                    .entry(group.name.clone())
+                    .and_modify(|own| *own = own.after(sample))
+                    .or_default();
                 self.follow_retention_floor(group, &status);
                 let full = group.disk.is_above_watermark();
                 let shortfall = self.quorum_shortfall(&status, full, DiskReport::is_above_watermark);
@@ -285,11 +318,14 @@ impl MemberMonitor {
             let is_peer =
                 remote.group_uuid == group.raft.uuid() && remote.state != GroupState::Stopped.as_str();
             let (log_start, log_end) = (LogOffset(remote.log_start), LogOffset(remote.log_end));
-            let (kept_bytes, active_at) = (remote.kept_bytes, self.started_at);
-            let new = MemberProgress { applied, log_start, log_end, kept_bytes, is_peer, active_at };
+            let (kept_bytes, active_at, freeing) = (remote.kept_bytes, self.started_at, Freeing::default());
+            let new = MemberProgress { applied, log_start, log_end, kept_bytes, is_peer, active_at, freeing };
             let progress = members.entry((remote.group, address.clone())).or_insert(new);
+            let freeing =
+                progress.freeing.after(Sample { log_start, kept_bytes, free_bytes: report.free_bytes });
             let previous =
-                std::mem::replace(progress, MemberProgress { active_at: progress.active_at, ..new }).applied;
+                std::mem::replace(progress, MemberProgress { active_at: progress.active_at, freeing, ..new })
+                    .applied;
             if remote.state != GroupState::Stopped.as_str() && !report.exhausted {
                 progress.active_at = report.received_at;
             }

@@ -2,6 +2,7 @@
 //! which leaves space for acks, invisible-duration changes and deletions. Sends resume below it.
 
 mod compat;
+mod freeing;
 pub mod headroom;
 pub mod members;
 

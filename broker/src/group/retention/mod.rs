@@ -274,7 +274,9 @@ impl Retention {
         let (floor, kept_bytes) = (view.floor().offset, view.kept_bytes());
         let unsettled = (!view.shared().records.kept.is_settled()).then_some(kept_bytes);
         let undeleted = Undeleted::of(status.log_start, floor, unsettled);
-        let own = MemberDisk { node: &self.node, used_percent: group.disk.used_percent(), undeleted };
+        let is_freeing = self.members.is_freeing(group);
+        let own =
+            MemberDisk { node: &self.node, used_percent: group.disk.used_percent(), undeleted, is_freeing };
         std::iter::once(own).chain(self.members.disks(status, floor, kept_bytes))
     }
 
@@ -375,7 +377,7 @@ impl Retention {
         let (view, status, mut all) = (&group.open().ok()?.view, group.raft.status(), self.deletions.lock());
         let (deletions, mut overdue) = (all.entry(group.name.clone()).or_default(), None);
         let mut previous = std::mem::take(deletions);
-        for MemberDisk { node, used_percent, undeleted } in self.disks(group, view, &status) {
+        for MemberDisk { node, used_percent, undeleted, .. } in self.disks(group, view, &status) {
             let Some(undeleted) = undeleted else { continue };
             let seen = previous.remove(node).filter(|(seen, _)| *seen == undeleted);
             let since = seen.map_or_else(Instant::now, |(_, since)| since);
@@ -405,14 +407,16 @@ impl Retention {
         // Before the usage is read, because a deletion may end in between.
         let is_freed = group.raft.log().is_some_and(|log| log.is_freed_below(view.floor().offset))
             && view.shared().records.kept.is_settled();
-        let used_percent = self.used_percent(group, &status);
-        // A further purge would drop messages for nothing if every full disk still has the previous one's files.
-        let mut full = self
-            .disks(group, view, &status)
-            .filter(|disk| policy::is_under_pressure(&self.disk, disk.used_percent))
-            .peekable();
-        let last_purge_done =
-            is_freed && (full.peek().is_none() || full.any(|disk| disk.undeleted.is_none()));
+        let disks = Vec::from_iter(self.disks(group, view, &status));
+        let used_percent = disks.iter().map(|disk| disk.used_percent).max().unwrap_or(0);
+        // A further purge would drop messages for nothing if every full disk still has the previous one's files. Before unconsumed ones
+        // go, the usage must also show that deletion.
+        let is_done = |disk: &MemberDisk<'_>| {
+            disk.undeleted.is_none() && !(disk.is_freeing && settings.when_full == WhenFull::Delete)
+        };
+        let mut full =
+            disks.iter().filter(|disk| policy::is_under_pressure(&self.disk, disk.used_percent)).peekable();
+        let last_purge_done = is_freed && (full.peek().is_none() || full.any(is_done));
         let mut window = Duration::from_secs(settings.wait_for_member_s);
         if used_percent >= self.disk.clean_forcibly_percent.min(self.disk.refuse_percent)
             && !group.sets_member_wait()
