@@ -4,13 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mq_raft::GroupStatusView;
 use mq_store::FileSystem;
 use tokio_util::sync::CancellationToken;
 
 use super::DiskMonitor;
 use super::headroom::{Headroom, HeadroomFs};
-use super::members::MemberMonitor;
 
 #[doc(hidden)]
 impl DiskMonitor {
@@ -63,13 +61,5 @@ impl HeadroomFs {
     #[deprecated(note = "internal to the broker")]
     pub fn new(inner: Arc<dyn FileSystem>, headroom: Arc<Headroom>) -> Self {
         Self { inner, headroom }
-    }
-}
-
-#[doc(hidden)]
-impl MemberMonitor {
-    #[deprecated(note = "internal to the broker")]
-    pub fn fullest(&self, status: &GroupStatusView) -> u64 {
-        self.max_used_percent(status)
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio_util::sync::CancellationToken;
 
-use super::freeing::{Freeing, Sample};
+use super::footprint::Footprint;
 use crate::group::{BrokerGroup, Groups};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,6 +23,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const REPORT_TTL: Duration = Duration::from_secs(5);
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Stands for this node among the API addresses.
+const OWN: &str = "";
 
 #[derive(Clone, Copy, Debug)]
 struct DiskReport {
@@ -38,18 +40,31 @@ impl DiskReport {
     fn is_above_watermark(self) -> bool {
         self.refuse_percent > 0 && self.used_percent >= self.refuse_percent
     }
+
+    /// Members do not report their size, so this gives a lower bound. Their usage is rounded up, and their free bytes may include
+    /// `headroom_bytes` that count as used.
+    fn fill(self, headroom_bytes: u64) -> DiskFill {
+        let free = self.free_bytes.unwrap_or(0).saturating_sub(headroom_bytes);
+        let size = free.saturating_mul(100) / (101 - self.used_percent.min(100));
+        DiskFill { used_percent: self.used_percent, size }
+    }
+}
+
+/// How full a disk is, and its size in bytes. The fuller disk is the greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DiskFill {
+    pub used_percent: u64,
+    pub size: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct MemberProgress {
     applied: LogIndex,
-    log_start: LogOffset,
     log_end: LogOffset,
-    kept_bytes: u64,
+    footprint: Footprint,
     /// Whether it belongs to this node's incarnation of the group, and runs.
     is_peer: bool,
     active_at: Instant,
-    freeing: Freeing,
 }
 
 /// What a member has yet to delete. It changes when the deletion makes progress.
@@ -62,9 +77,9 @@ pub(crate) enum Undeleted {
 }
 
 impl Undeleted {
-    /// Segments come first. `unsettled` has the bytes of a member's kept files, if they include replaced ones.
-    pub(crate) fn of(log_start: LogOffset, floor: LogOffset, unsettled: Option<u64>) -> Option<Self> {
-        if log_start < floor { Some(Self::Segments(log_start)) } else { unsettled.map(Self::KeptFiles) }
+    /// Segments come first. `with_replaced` has the bytes of a member's kept files, if they include replaced ones.
+    pub(crate) fn of(log_start: LogOffset, floor: LogOffset, with_replaced: Option<u64>) -> Option<Self> {
+        if log_start < floor { Some(Self::Segments(log_start)) } else { with_replaced.map(Self::KeptFiles) }
     }
 }
 
@@ -75,7 +90,7 @@ pub(crate) struct MemberDisk<'a> {
     pub used_percent: u64,
     pub undeleted: Option<Undeleted>,
     /// Whether `used_percent` may still fall because of its latest deletion.
-    pub is_freeing: bool,
+    pub is_shrinking: bool,
 }
 
 /// The latest status of the other members. Entries are removed when a node is no longer a member.
@@ -84,24 +99,26 @@ pub struct MemberMonitor {
     started_at: Instant,
     /// Keyed by API address.
     disks: Mutex<FxHashMap<String, DiskReport>>,
-    /// Keyed by group and API address.
+    /// Keyed by group and API address. The entries under [`OWN`] have only a footprint.
     progress: Mutex<FxHashMap<(String, String), MemberProgress>>,
-    /// Of this node's members, by group.
-    freeing: Mutex<FxHashMap<String, Freeing>>,
 }
 
 #[doc(hidden)]
 #[deprecated(note = "use `MemberMonitor`")]
 pub type MembersRoom = MemberMonitor;
 
+#[doc(hidden)]
+impl MemberMonitor {
+    #[deprecated(note = "internal to the broker")]
+    pub fn fullest(&self, status: &GroupStatusView) -> u64 {
+        let others = status.members.iter().filter(|member| member.id != status.node_id);
+        others.filter_map(|member| Some(self.fresh_report(member)?.used_percent)).max().unwrap_or(0)
+    }
+}
+
 impl Default for MemberMonitor {
     fn default() -> Self {
-        Self {
-            started_at: Instant::now(),
-            disks: Mutex::default(),
-            progress: Mutex::default(),
-            freeing: Mutex::default(),
-        }
+        Self { started_at: Instant::now(), disks: Mutex::default(), progress: Mutex::default() }
     }
 }
 
@@ -110,12 +127,13 @@ fn peers(status: &GroupStatusView) -> impl Iterator<Item = &MemberView> {
     status.data_members().filter(|member| member.id != status.node_id)
 }
 
-fn own_sample(group: &BrokerGroup) -> Sample {
-    Sample {
-        log_start: group.raft.log().map(|log| log.physical_start()).unwrap_or_default(),
-        kept_bytes: group.open().map_or(0, |open| open.view.kept_bytes()),
-        free_bytes: group.disk.free_bytes(),
-    }
+fn own_footprint(group: &BrokerGroup, previous: Footprint) -> Footprint {
+    let log_start = group.raft.log().map(|log| log.physical_start()).unwrap_or_default();
+    previous.updated(
+        log_start,
+        group.open().map_or(0, |open| open.view.kept_bytes()),
+        group.disk.free_bytes(),
+    )
 }
 
 impl MemberMonitor {
@@ -139,18 +157,25 @@ impl MemberMonitor {
         floor: LogOffset,
         kept_bytes: u64,
     ) -> impl Iterator<Item = MemberDisk<'a>> {
-        self.reachable(status).map(move |(member, report, progress)| {
-            let unsettled = Some(progress.kept_bytes).filter(|bytes| *bytes > kept_bytes);
-            let undeleted = Undeleted::of(progress.log_start, floor, unsettled);
-            let is_freeing = progress.freeing.is_active;
-            MemberDisk { node: &member.node, used_percent: report.used_percent, undeleted, is_freeing }
+        self.reachable(status).map(move |(member, report, MemberProgress { footprint, .. })| {
+            let with_replaced = Some(footprint.kept_bytes).filter(|bytes| *bytes > kept_bytes);
+            let undeleted = Undeleted::of(footprint.log_start, floor, with_replaced);
+            let is_shrinking = footprint.is_shrinking;
+            MemberDisk { node: &member.node, used_percent: report.used_percent, undeleted, is_shrinking }
         })
     }
 
-    /// Returns [`MemberDisk::is_freeing`] for this node's member.
-    pub(crate) fn is_freeing(&self, group: &BrokerGroup) -> bool {
-        let polled = self.freeing.lock().get(&group.name).copied();
-        polled.is_some_and(|polled| polled.is_active || polled.after(own_sample(group)).is_active)
+    /// Returns [`MemberDisk::is_shrinking`] for this node's member.
+    pub(crate) fn is_shrinking(&self, group: &BrokerGroup) -> bool {
+        let polled = self.progress.lock().get(&(group.name.clone(), OWN.to_owned())).map(|own| own.footprint);
+        polled.is_some_and(|polled| polled.is_shrinking || own_footprint(group, polled).is_shrinking)
+    }
+
+    fn record_own(&self, group: &BrokerGroup) {
+        let previous = self.progress(&group.name, OWN);
+        let (key, footprint) =
+            ((group.name.clone(), OWN.to_owned()), own_footprint(group, previous.footprint));
+        self.progress.lock().entry(key).and_modify(|own| own.footprint = footprint).or_insert(previous);
     }
 
     fn reachable<'a>(
@@ -169,7 +194,7 @@ impl MemberMonitor {
     fn follow_retention_floor(&self, group: &BrokerGroup, status: &GroupStatusView) {
         let others = Vec::from_iter(self.reachable(status));
         let lacks_snapshot_space = others.iter().any(|(_, disk, other)| {
-            other.log_start > status.log_end
+            other.footprint.log_start > status.log_end
                 && disk.used_percent + group.disk.used_percent() >= group.disk.refuse_percent()
         });
         let Ok(open) = group.open() else { return };
@@ -179,7 +204,8 @@ impl MemberMonitor {
         {
             return;
         }
-        let below = safe_start(others.iter().map(|(_, _, other)| (other.log_start, other.kept_bytes)))
+        let footprints = others.iter().map(|(_, _, other)| other.footprint);
+        let below = safe_start(footprints.map(|other| (other.log_start, other.kept_bytes)))
             .max(open.view.shared().records.kept.written_below());
         let (sealed, floor) = (open.view.sealed_segments(), open.view.floor());
         match sealed.iter().rfind(|segment| segment.end <= below) {
@@ -196,12 +222,10 @@ impl MemberMonitor {
         let progress = self.progress.lock().get(&(group.to_owned(), api_address.to_owned())).copied();
         progress.unwrap_or(MemberProgress {
             applied: LogIndex(0),
-            log_start: LogOffset(0),
             log_end: LogOffset(0),
-            kept_bytes: 0,
+            footprint: Footprint::default(),
             is_peer: false,
             active_at: self.started_at,
-            freeing: Freeing::default(),
         })
     }
 
@@ -210,9 +234,9 @@ impl MemberMonitor {
         report.filter(|report| report.received_at.elapsed() < REPORT_TTL)
     }
 
-    /// Returns the highest disk usage among the other members that run the group. No purge frees the disk of a stopped one.
-    pub(crate) fn max_used_percent(&self, status: &GroupStatusView) -> u64 {
-        self.reachable(status).map(|(_, report, _)| report.used_percent).max().unwrap_or(0)
+    /// Returns the fullest disk among the other members that run the group. No purge frees the disk of a stopped one.
+    pub(crate) fn fullest_disk(&self, status: &GroupStatusView, headroom_bytes: u64) -> DiskFill {
+        self.reachable(status).map(|(_, report, _)| report.fill(headroom_bytes)).max().unwrap_or_default()
     }
 
     /// Returns the least free space among the other members that will apply the next entry, once they have `kept_bytes` too. A member
@@ -220,7 +244,7 @@ impl MemberMonitor {
     pub(crate) fn min_free_bytes(&self, status: &GroupStatusView, size: u64, kept_bytes: u64) -> Option<u64> {
         let free = |(_, report, progress): (_, DiskReport, MemberProgress)| {
             let free = report.free_bytes.unwrap_or(size / 100 * 100_u64.saturating_sub(report.used_percent));
-            free.saturating_sub(kept_bytes.saturating_sub(progress.kept_bytes))
+            free.saturating_sub(kept_bytes.saturating_sub(progress.footprint.kept_bytes))
         };
         let members = self.reachable(status);
         members
@@ -270,7 +294,7 @@ impl MemberMonitor {
                 addresses.extend(peers(status).map(|member| member.api_address.clone()));
             }
             self.disks.lock().retain(|address, _| addresses.contains(address));
-            self.progress.lock().retain(|(_, address), _| addresses.contains(address));
+            self.progress.lock().retain(|(_, address), _| address == OWN || addresses.contains(address));
             let polls = addresses.into_iter().map(|address| {
                 fetch_status(address.clone(), STATUS_TIMEOUT)
                     .map(|status| status.map(|status| self.record(address, status, &groups)))
@@ -279,12 +303,7 @@ impl MemberMonitor {
                 return;
             }
             for (group, status) in statuses {
-                let sample = own_sample(group);
-                self.freeing
-                    .lock()
-                    .entry(group.name.clone())
-                    .and_modify(|own| *own = own.after(sample))
-                    .or_default();
+                self.record_own(group);
                 self.follow_retention_floor(group, &status);
                 let full = group.disk.is_above_watermark();
                 let shortfall = self.quorum_shortfall(&status, full, DiskReport::is_above_watermark);
@@ -314,23 +333,23 @@ impl MemberMonitor {
         };
         for remote in status.groups {
             let Some(group) = groups.named(&remote.group) else { continue };
-            let (applied, mut members) = (LogIndex(remote.applied_index), self.progress.lock());
-            let is_peer =
-                remote.group_uuid == group.raft.uuid() && remote.state != GroupState::Stopped.as_str();
-            let (log_start, log_end) = (LogOffset(remote.log_start), LogOffset(remote.log_end));
-            let (kept_bytes, active_at, freeing) = (remote.kept_bytes, self.started_at, Freeing::default());
-            let new = MemberProgress { applied, log_start, log_end, kept_bytes, is_peer, active_at, freeing };
-            let progress = members.entry((remote.group, address.clone())).or_insert(new);
-            let freeing =
-                progress.freeing.after(Sample { log_start, kept_bytes, free_bytes: report.free_bytes });
-            let previous =
-                std::mem::replace(progress, MemberProgress { active_at: progress.active_at, freeing, ..new })
-                    .applied;
-            if remote.state != GroupState::Stopped.as_str() && !report.exhausted {
-                progress.active_at = report.received_at;
-            }
-            drop(members);
+            let MemberProgress { footprint, active_at, .. } = self.progress(&remote.group, &address);
+            let (applied, is_running) =
+                (LogIndex(remote.applied_index), remote.state != GroupState::Stopped.as_str());
+            let progress = MemberProgress {
+                applied,
+                log_end: LogOffset(remote.log_end),
+                footprint: footprint.updated(
+                    LogOffset(remote.log_start),
+                    remote.kept_bytes,
+                    report.free_bytes,
+                ),
+                is_peer: is_running && remote.group_uuid == group.raft.uuid(),
+                active_at: if is_running && !report.exhausted { report.received_at } else { active_at },
+            };
+            let previous = self.progress.lock().insert((remote.group, address.clone()), progress);
             if remote.state == GroupState::Leader.as_str() {
+                let previous = previous.map_or(applied, |previous| previous.applied);
                 group.caught_up.store(group.raft.status().applied >= Some(previous), Ordering::Relaxed);
             }
         }
@@ -414,7 +433,8 @@ mod tests {
         let monitor = monitor(&[("n2", 40), ("n3", 70)]);
         for (address, log_end, kept_bytes) in [("n2", 900, 50), ("n3", 100, 30)] {
             let (log_end, unknown) = (LogOffset(log_end), monitor.progress("", address));
-            let progress = MemberProgress { log_end, kept_bytes, is_peer: true, ..unknown };
+            let footprint = unknown.footprint.updated(LogOffset(0), kept_bytes, None);
+            let progress = MemberProgress { log_end, footprint, is_peer: true, ..unknown };
             monitor.progress.lock().insert((String::new(), address.to_owned()), progress);
         }
         let free = |start| {
@@ -434,7 +454,28 @@ mod tests {
             let progress = MemberProgress { is_peer, ..monitor.progress("", address) };
             monitor.progress.lock().insert((String::new(), address.to_owned()), progress);
         }
-        assert_eq!(monitor.max_used_percent(&status()), 40);
+        assert_eq!(monitor.fullest_disk(&status(), 0).used_percent, 40);
+        #[expect(deprecated, reason = "it keeps its released behaviour")]
+        let of_all = monitor.fullest(&status());
+        assert_eq!(of_all, 95);
+    }
+
+    #[test]
+    fn the_size_of_the_fullest_disk_is_never_overestimated() {
+        let monitor = monitor(&[]);
+        let report = |address: &str, used_percent, free_bytes| {
+            let received_at = Instant::now();
+            let report =
+                DiskReport { received_at, used_percent, refuse_percent: 90, exhausted: false, free_bytes };
+            monitor.disks.lock().insert(address.to_owned(), report);
+            let progress = MemberProgress { is_peer: true, ..monitor.progress("", address) };
+            monitor.progress.lock().insert((String::new(), address.to_owned()), progress);
+            monitor.fullest_disk(&status(), 50).size
+        };
+        report("n2", 10, Some(900_050));
+        // A disk of 1,000 bytes, with 50 of headroom.
+        let sizes = [(86, Some(199)), (86, Some(190)), (100, Some(59)), (100, Some(0)), (86, None)];
+        assert_eq!(sizes.map(|(used, free)| report("n3", used, free)), [993, 933, 900, 0, 0]);
     }
 
     #[test]

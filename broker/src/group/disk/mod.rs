@@ -2,7 +2,7 @@
 //! which leaves space for acks, invisible-duration changes and deletions. Sends resume below it.
 
 mod compat;
-mod freeing;
+mod footprint;
 pub mod headroom;
 pub mod members;
 

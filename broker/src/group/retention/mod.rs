@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{BrokerConfig, DiskSection, RetentionSection, WhenFull};
-use crate::group::disk::members::{MemberDisk, MemberMonitor, Undeleted};
+use crate::group::disk::members::{DiskFill, MemberDisk, MemberMonitor, Undeleted};
 use crate::group::{BrokerGroup, COMMIT_TIMEOUT, blocking, decode_result, encode_command};
 use crate::model::BrokerError;
 use crate::state::{SealedSegment, StateView};
@@ -41,8 +41,8 @@ const MEMBER_WAIT_UNDER_PRESSURE: Duration = Duration::from_secs(10);
 const SLOW_PASS: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 10;
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// A group with less than this fraction of a disk is not what fills it.
-const SMALL_SHARE: u64 = 20;
+/// A group that takes less of a disk is not what fills it.
+const SMALL_GROUP_PERCENT: u64 = 5;
 /// A smaller open segment is not worth sealing.
 const SEAL_BYTES_MIN: u64 = 4 << 20;
 
@@ -170,22 +170,13 @@ impl Retention {
     /// Returns what keeps this leader from freeing a nearly full disk, or soon will.
     pub(crate) fn finding(&self, group: &BrokerGroup) -> Option<Finding> {
         let ((term, cause), status) = (self.blocked.lock().get(&group.name).cloned()?, group.raft.status());
-        let (name, used, limit) = (&group.name, self.used_percent(group, &status), self.disk.refuse_percent);
+        let fullest = self.fullest_disk(group, &status);
         let bytes =
             status.log_end.0.saturating_sub(status.log_start.0) + group.open().ok()?.view.kept_bytes();
-        let text = match policy::is_under_pressure(&self.disk, used) {
-            true if bytes < group.disk.size() / SMALL_SHARE => format!(
-                "{name} has only {} on a disk that is {used}% full, so look for other broker groups or files there; it cannot free \
-                 more, because {cause}",
-                holders::in_units(bytes)
-            ),
-            true => format!("{name} cannot free a disk that is {used}% full, because {cause}"),
-            false => format!(
-                "{name} has a disk that is {used}% full, and may reject sends at {limit}%, because {cause}"
-            ),
-        };
-        (status.leader_ready && status.term == term && policy::is_filling(&self.disk, used))
-            .then(|| Check::Cleaning.because(text))
+        (status.leader_ready && status.term == term && policy::is_filling(&self.disk, fullest.used_percent))
+            .then(|| {
+                Check::Cleaning.because(describe_blockage(&group.name, bytes, fullest, &self.disk, &cause))
+            })
     }
 
     pub(crate) async fn run(self: Arc<Self>, group: Arc<BrokerGroup>, stop: CancellationToken) {
@@ -272,17 +263,22 @@ impl Retention {
         status: &'a GroupStatusView,
     ) -> impl Iterator<Item = MemberDisk<'a>> + use<'a> {
         let (floor, kept_bytes) = (view.floor().offset, view.kept_bytes());
-        let unsettled = (!view.shared().records.kept.is_settled()).then_some(kept_bytes);
-        let undeleted = Undeleted::of(status.log_start, floor, unsettled);
-        let is_freeing = self.members.is_freeing(group);
+        let with_replaced = (!view.shared().records.kept.is_settled()).then_some(kept_bytes);
+        let undeleted = Undeleted::of(status.log_start, floor, with_replaced);
+        let is_shrinking = self.members.is_shrinking(group);
         let own =
-            MemberDisk { node: &self.node, used_percent: group.disk.used_percent(), undeleted, is_freeing };
+            MemberDisk { node: &self.node, used_percent: group.disk.used_percent(), undeleted, is_shrinking };
         std::iter::once(own).chain(self.members.disks(status, floor, kept_bytes))
     }
 
-    /// Returns the highest disk usage among the reachable members.
+    /// Returns the fullest disk among this member and the reachable ones.
+    fn fullest_disk(&self, group: &BrokerGroup, status: &GroupStatusView) -> DiskFill {
+        let own = DiskFill { used_percent: group.disk.used_percent(), size: group.disk.size() };
+        self.members.fullest_disk(status, self.disk.headroom_bytes).max(own)
+    }
+
     fn used_percent(&self, group: &BrokerGroup, status: &GroupStatusView) -> u64 {
-        self.members.max_used_percent(status).max(group.disk.used_percent())
+        self.fullest_disk(group, status).used_percent
     }
 
     fn warn_of_overrides(group: &BrokerGroup, stored: &BTreeMap<String, String>) {
@@ -408,11 +404,12 @@ impl Retention {
         let is_freed = group.raft.log().is_some_and(|log| log.is_freed_below(view.floor().offset))
             && view.shared().records.kept.is_settled();
         let disks = Vec::from_iter(self.disks(group, view, &status));
-        let used_percent = disks.iter().map(|disk| disk.used_percent).max().unwrap_or(0);
+        // After the disks, or a deletion could count as done with the usage from before it.
+        let used_percent = self.used_percent(group, &status);
         // A further purge would drop messages for nothing if every full disk still has the previous one's files. Before unconsumed ones
         // go, the usage must also show that deletion.
         let is_done = |disk: &MemberDisk<'_>| {
-            disk.undeleted.is_none() && !(disk.is_freeing && settings.when_full == WhenFull::Delete)
+            disk.undeleted.is_none() && !(disk.is_shrinking && settings.when_full == WhenFull::Delete)
         };
         let mut full =
             disks.iter().filter(|disk| policy::is_under_pressure(&self.disk, disk.used_percent)).peekable();
@@ -434,6 +431,28 @@ impl Retention {
     }
 }
 
+/// Describes why a group that stores `bytes` cannot free the fullest disk of its members.
+fn describe_blockage(
+    name: &str,
+    bytes: u64,
+    fullest: DiskFill,
+    settings: &DiskSection,
+    cause: &str,
+) -> String {
+    let (used, limit) = (fullest.used_percent, settings.refuse_percent);
+    match policy::is_under_pressure(settings, used) {
+        true if bytes < fullest.size / 100 * SMALL_GROUP_PERCENT => format!(
+            "{name} has only {} on a disk that is {used}% full, so look for other broker groups or files there; it cannot free \
+             more, because {cause}",
+            holders::in_units(bytes)
+        ),
+        true => format!("{name} cannot free a disk that is {used}% full, because {cause}"),
+        false => format!(
+            "{name} has a disk that is {used}% full, and may reject sends at {limit}%, because {cause}"
+        ),
+    }
+}
+
 fn time_item(due_time: u64) -> EncodedItem {
     encode_command(command::TIME, &TimeCommand { due_time })
 }
@@ -443,4 +462,22 @@ pub(crate) fn unchanged(view: &StateView) -> PurgeResult {
     let floor = view.floor();
     let bound = RetentionResult { changed: false, offset: floor.offset.0, index: floor.index.0 };
     PurgeResult { segments: 0, bound }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_data_is_blamed_only_if_the_group_is_small_on_the_fullest_disk() {
+        let blames = |disks: [(u64, u64); 2]| {
+            let [leader, follower] =
+                disks.map(|(used_percent, gib)| DiskFill { used_percent, size: gib << 30 });
+            describe_blockage("g", 8 << 30, leader.max(follower), &DiskSection::default(), "c")
+                .contains("other broker groups")
+        };
+        assert!(!blames([(1, 1_000), (88, 10)]), "the group fills the small follower");
+        assert!(blames([(80, 10), (88, 1_000)]) && blames([(88, 1_000), (80, 10)]));
+        assert!(!blames([(80, 1_000), (80, 1_000)]), "an early warning names only the holder");
+    }
 }
