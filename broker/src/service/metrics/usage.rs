@@ -59,7 +59,8 @@ pub(super) struct GroupUsage {
 }
 
 impl GroupUsage {
-    /// Measures the topics that have messages, unless the state is unchanged or was just measured. Blocks on disk I/O.
+    /// Measures the topics that have messages, unless the state is unchanged or was just measured. A failure leaves no samples.
+    /// Blocks on disk I/O.
     pub(super) fn refresh(
         &mut self,
         group: &BrokerGroup,
@@ -70,6 +71,7 @@ impl GroupUsage {
         if self.taken.is_some_and(|(state, at)| state == applied || at.elapsed() < INTERVAL_MIN) {
             return Ok(());
         }
+        *self = Self::default();
         let topics = view.topics();
         let measured = topics.iter().zip(view.usage(&topics, should_continue)?);
         let samples = measured.filter(|(_, usage)| usage.bytes > 0 || usage.needed_messages > 0).map(
