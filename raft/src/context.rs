@@ -37,11 +37,18 @@ pub(crate) struct Context {
     pub proposal_blocks: Arc<AtomicUsize>,
     pub stopping: AtomicBool,
     pub running: RwLock<Option<Arc<Running>>>,
-    /// Held while a snapshot is received. After the disk ran full, holds the earliest time of the next attempt, and the pause until then.
-    pub installing: tokio::sync::Mutex<Option<(tokio::time::Instant, std::time::Duration)>>,
+    /// Held while a snapshot is received. After the disk ran full, has the delay of the next attempt.
+    pub installing: tokio::sync::Mutex<Option<SpaceBackoff>>,
     /// Held by each blocking operation on the staged snapshot, which may outlive a cancelled transfer.
     pub staging: Arc<tokio::sync::Mutex<()>>,
     pub transfers: Transfers,
+}
+
+/// The pause after a snapshot for which the disk had no space.
+#[derive(Clone, Copy)]
+pub(crate) struct SpaceBackoff {
+    pub pause: std::time::Duration,
+    pub until: tokio::time::Instant,
 }
 
 /// A change to the group's files that requires Raft, the state and the log to be stopped.

@@ -17,7 +17,7 @@ use mq_raft::{
 use mq_store::seeded::ThinBug;
 use mq_store::{
     Backend, CheckpointPolicy, CheckpointRecord, DigestSource, EntryId, FRAME_HEADER_LEN, FrameKind,
-    GroupFiles, LogOffset, QueueConfig, QueueId, QueueOffset, QueueTable, StateStore, StoreError, WriteBatch,
+    GroupFiles, LogOffset, QueueConfig, QueueId, QueueTable, StateStore, StoreError, WriteBatch,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -32,6 +32,7 @@ use super::records::RecordReader;
 use super::retention::LogFloor;
 use super::schedule::{Schedule, ScheduleView};
 use super::transactions::{EXPIRED_FAMILIES, HALF_FAMILIES};
+use super::trims::QueueTrim;
 use super::types::{FrameHead, MachineError};
 use super::view::{Shared, StateView};
 
@@ -297,7 +298,7 @@ impl BrokerApply {
         if !trims.is_empty() {
             let first_at = |queue, below| self.shared.queues.first_at(queue, below);
             let accepted = self.machine.accept_trims(&trims, first_at, &mut self.batch)?;
-            self.trim(accepted, &BTreeMap::new(), id)?;
+            self.trim(accepted, id)?;
         }
         floor.map_or(Ok(()), |floor| self.purge(floor, id))?;
         trim_all.iter().try_for_each(|command| self.trim_all(command, id))?;
@@ -336,12 +337,8 @@ impl BrokerApply {
         queue_ranges::drop_unplaced(&*self.store.state(), floor.offset, &mut self.batch)?;
         self.machine.drop_below(floor.offset, &mut self.batch).map_err(apply_error)?;
         let queues = &self.shared.queues;
-        let trim = |queue| Ok((queue, (floor.offset, queues.first_at(queue, floor.offset)?)));
-        self.trim(
-            queues.queues().into_iter().map(trim).collect::<Result<_, StoreError>>()?,
-            &BTreeMap::new(),
-            id,
-        )?;
+        let trim = |queue| Ok((queue, QueueTrim::below(floor.offset, queues.first_at(queue, floor.offset)?)));
+        self.trim(queues.queues().into_iter().map(trim).collect::<Result<_, StoreError>>()?, id)?;
         self.shared.records.kept.purge(floor.offset);
         self.shared.index.drop_below(floor.offset);
         self.retention.raise(floor.index, floor.offset);
@@ -355,29 +352,18 @@ impl BrokerApply {
             (retained.due_time(), retained.sealed_end())
         };
         let trims = self.shared.trims(&*self.store.state(), command, bounds)?.queues;
-        let mut starts = BTreeMap::new();
-        for (queue, (below, _)) in &trims {
-            let released = &mut self.machine.retained.write().released;
-            starts.insert(*queue, released.trimmed_below(*queue));
-            released.trim(*queue, *below, &mut self.batch);
+        for (queue, trim) in &trims {
+            self.machine.retained.write().released.trim(*queue, trim.segments.end, &mut self.batch);
         }
-        self.trim(trims, &starts, id)
+        self.trim(trims, id)
     }
 
     /// Advances queues to a physical offset and a minimum each, with their cursors and deliveries. A crash before this further
     /// batch is safe: a restart begins at a checkpoint, and none is taken between the batches of one frame.
-    ///
-    /// A queue has no run below its offset in `starts`, which saves a scan across the tombstones of earlier trims.
-    fn trim(
-        &mut self,
-        trims: BTreeMap<QueueId, (LogOffset, QueueOffset)>,
-        starts: &BTreeMap<QueueId, LogOffset>,
-        id: EntryId,
-    ) -> Result<(), ApplyError> {
+    fn trim(&mut self, trims: BTreeMap<QueueId, QueueTrim>, id: EntryId) -> Result<(), ApplyError> {
         let (state, mut minimums, mut effects) = (self.store.state(), BTreeMap::new(), Effects::default());
-        for (queue, (below, min)) in trims {
+        for (queue, QueueTrim { segments, min }) in trims {
             self.shared.queues.raise_minimum(queue, min);
-            let segments = starts.get(&queue).copied().unwrap_or_default()..below;
             self.machine
                 .topics
                 .uncount(queue, queue_ranges::drop_runs(&*state, queue, segments, &mut self.batch)?);

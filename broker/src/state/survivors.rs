@@ -77,7 +77,7 @@ impl<'a> Survivors<'a> {
             .released
             .trimmed_below(queue)
             .max(retained.start())
-            .max(planned.map_or(LogOffset(0), |trim| trim.0))
+            .max(planned.map_or(LogOffset(0), |trim| trim.segments.end))
     }
 
     /// Returns whether a pin keeps its record.

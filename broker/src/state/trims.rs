@@ -1,6 +1,7 @@
 //! Evaluates a `trim_all` command. The leader does so to plan, and apply to decide, so a change needs a feature level.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use mq_protocol::cluster::TrimAllCommand;
 use mq_protocol::names::DEAD_LETTER_PREFIX;
@@ -10,11 +11,27 @@ use super::catalog::Topic;
 use super::queue_ranges::Runs;
 use super::view::Shared;
 
+/// What a queue loses.
+#[derive(Debug)]
+pub(crate) struct QueueTrim {
+    /// The segments of the dropped entries. The queue has no run below them, so a scan can skip the tombstones of earlier trims.
+    pub segments: Range<LogOffset>,
+    /// The new minimum.
+    pub min: QueueOffset,
+}
+
+impl QueueTrim {
+    /// Drops everything below a physical offset.
+    pub(super) fn below(offset: LogOffset, min: QueueOffset) -> Self {
+        Self { segments: LogOffset(0)..offset, min }
+    }
+}
+
 /// The effect of a command.
 #[derive(Debug, Default)]
 pub(crate) struct Trims {
-    /// For each queue that loses entries: the end of their last segment, and the new minimum.
-    pub queues: BTreeMap<QueueId, (LogOffset, QueueOffset)>,
+    /// The queues that lose entries.
+    pub queues: BTreeMap<QueueId, QueueTrim>,
     /// The highest offset up to which any rule applies.
     pub reach: LogOffset,
     /// The number of dropped runs, by the end of their segment.
@@ -88,16 +105,16 @@ impl Shared {
             let reach = forced.max(bounded(command.settled_below));
             trims.reach = trims.reach.max(reach);
             for (queue, min, _) in self.filled_queues(&topic).take_while(|_| reach.0 > 0) {
-                let range = self.retained.read().released.trimmed_below(queue)..reach;
+                let start = self.retained.read().released.trimmed_below(queue);
                 let needed = needs
                     .as_ref()
-                    .filter(|_| !range.is_empty())
+                    .filter(|_| start < reach)
                     .map_or(0, |needs| needs.of(&topic, queue, min).offset);
-                runs.scan(queue, range, &mut |run, _| {
+                runs.scan(queue, start..reach, &mut |run, _| {
                     let is_dropped = run.segment < forced || run.next.0 <= needed;
                     if is_dropped {
                         let end = LogOffset(run.segment.0 + size);
-                        trims.queues.insert(queue, (end, run.next));
+                        trims.queues.insert(queue, QueueTrim { segments: start..end, min: run.next });
                         *trims.runs.entry(end).or_default() += 1;
                     }
                     is_dropped

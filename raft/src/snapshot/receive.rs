@@ -23,7 +23,7 @@ use super::fetch::{FetchError, Sender, fetch};
 use super::pin::stored_members;
 use super::progress::Progress;
 use crate::config::NodeId;
-use crate::context::{Owner, Running};
+use crate::context::{Owner, Running, SpaceBackoff};
 use crate::fatal::is_fatal_sync;
 use crate::network::convert;
 use crate::network::local::KnownMember;
@@ -109,7 +109,7 @@ async fn receive(
     if cx.endpoint.is_witness {
         return skip_to(&owner, running, (last, membership), leader).await;
     }
-    if backoff.is_some_and(|(until, _)| until > Instant::now()) {
+    if backoff.is_some_and(|backoff| backoff.until > Instant::now()) {
         return Err(Status::resource_exhausted("a recent snapshot ran out of disk space"));
     }
     let peer = cx.endpoint.peers.get(&raft_address).map_err(Status::invalid_argument)?;
@@ -125,8 +125,8 @@ async fn receive(
             tracing::error!(group = %cx.config.group, reason, "not enough disk space for a snapshot");
             // Each attempt would fill the disk again, but the first failure may have made the member free its space.
             let silence = cx.config.timers.transfer_silence;
-            let pause = backoff.map_or(silence / 6, |(_, pause)| (pause * 2).min(silence * 2));
-            *backoff = Some((Instant::now() + pause, pause));
+            let pause = backoff.map_or(silence / 6, |last| (last.pause * 2).min(silence * 2));
+            *backoff = Some(SpaceBackoff { pause, until: Instant::now() + pause });
             return Err(Status::resource_exhausted(reason));
         }
         Err(FetchError::Local(error)) => {

@@ -97,8 +97,7 @@ impl Run {
 
     async fn inject(&mut self, fault: Fault) {
         self.faults.is_transfer = fault == Fault::LeaderChange && !self.faults.is_disturbed;
-        self.faults.is_disturbed = true;
-        self.model().disturbed();
+        self.note_server_fault();
         if fault == Fault::LeaderChange {
             let group = self.dice.choose(&self.broker_groups).expect("a broker group");
             if self.plan.layout != Layout::One {
@@ -123,6 +122,24 @@ impl Run {
             std::thread::sleep(outage);
             victims.iter().for_each(|server| server.start());
         }));
+    }
+
+    /// Restarts the brokers, which otherwise serve the newest 16 MiB of each log from memory and not from kept files.
+    pub(super) async fn empty_caches(&mut self) -> Checked {
+        self.faults.cancel();
+        self.recovered().await?;
+        for broker in &self.cluster.brokers {
+            broker.crash(End::Kill);
+            broker.start();
+        }
+        self.note_server_fault();
+        self.recovered().await
+    }
+
+    /// Tells the model of a server's fault, and makes [`Self::recovered`] wait for its end.
+    pub(super) fn note_server_fault(&mut self) {
+        self.faults.is_disturbed = true;
+        self.model().disturbed();
     }
 
     /// Waits until the cluster has recovered from a server's fault.

@@ -16,7 +16,6 @@ use super::consume::Consumer;
 use super::plan::{GroupPlan, TopicPlan};
 use super::servers::{DATA, Server};
 use super::{Outcome, Patience, Run, note, servers, verify_body};
-use crate::node::End;
 
 static BULK: TopicPlan = TopicPlan { name: "bulk", kind: MessageType::Normal };
 const BULK_READER: &str = "bulk-reader";
@@ -93,19 +92,6 @@ impl Run {
         Ok(Some(how.to_owned()))
     }
 
-    /// Restarts the brokers, which otherwise serve the newest 16 MiB of each log from memory and not from kept files.
-    async fn empty_caches(&mut self) -> Checked {
-        self.faults.cancel();
-        self.recovered().await?;
-        for broker in &self.cluster.brokers {
-            broker.crash(End::Kill);
-            broker.start();
-        }
-        self.faults.is_disturbed = true;
-        self.model().disturbed();
-        self.recovered().await
-    }
-
     async fn free_bulk(&mut self) -> Checked<&'static str> {
         let how = match self.dice.below(4) {
             0 => {
@@ -147,8 +133,7 @@ impl Run {
             (self.dice.choose(&self.cluster.brokers).expect("a broker").clone(), self.plan.disk_bytes);
         note(&format!("{victim:?} runs out of space"));
         victim.fs().set_capacity(size, size - victim.space().used - EXHAUSTED_FREE_BYTES);
-        self.faults.is_disturbed = true;
-        self.model().disturbed();
+        self.note_server_fault();
         tokio::time::sleep(Duration::from_secs(self.dice.scale(10, 60))).await;
 
         // Read before the queues' minimums, which only rise.

@@ -12,6 +12,7 @@ use crate::state::catalog::SubscriptionGroup;
 use crate::state::delivery::subscriptions::is_void;
 use crate::state::keys::SubscriptionKey;
 use crate::state::needs::{Needs, first_unread};
+use crate::state::trims::QueueTrim;
 
 /// A `trim` command that names an existing queue and a segment boundary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +37,14 @@ impl Machine {
         ItemResult::default()
     }
 
-    /// Records the trims of the last frame, except those that would drop a needed entry without saying so. Returns the
-    /// physical offset and the new minimum of each queue. `first_at` finds a queue's first entry from an offset on.
+    /// Records the trims of the last frame, except those that would drop a needed entry without saying so. Returns what
+    /// each queue loses. `first_at` finds a queue's first entry from an offset on.
     pub(crate) fn accept_trims(
         &self,
         trims: &[Trim],
         first_at: impl Fn(QueueId, LogOffset) -> Result<QueueOffset, StoreError>,
         batch: &mut WriteBatch,
-    ) -> Result<BTreeMap<QueueId, (LogOffset, QueueOffset)>, StoreError> {
+    ) -> Result<BTreeMap<QueueId, QueueTrim>, StoreError> {
         let (needs, mut accepted) =
             (Needs::new(&self.deliveries, &self.redriven, &self.retained), BTreeMap::new());
         for &Trim { queue, below, unsettled } in trims {
@@ -56,7 +57,7 @@ impl Machine {
                 *highest = (below, first).max(*highest);
             }
         }
-        Ok(accepted)
+        Ok(accepted.into_iter().map(|(queue, (below, min))| (queue, QueueTrim::below(below, min))).collect())
     }
 
     /// Records that the topics of a consumer group that is being deleted have had a subscriber.
