@@ -156,7 +156,10 @@ def configuration_page(admin: list[str]) -> list[str]:
     for title, (crate, _) in SERVERS.items():
         root = "BrokerConfig" if crate == "broker" else "Config"
         rows = list(settings([sources(name) for name in (crate, "auth", "node", "raft", "runtime")], root))
-        if crate == "broker":
+        if crate != "broker":
+            # The name server's `Config` cannot gain a field, so the broker's describes this one.
+            rows += [row for row in settings([sources("broker")], "BrokerConfig") if row[0] == "allow_anonymous"]
+        else:
             # Guards the source parser: it must find every key that a running broker reports.
             config = json.loads(run(*admin, "getBrokerConfig", "--json"))[0]["toml"]
             reported = set(re.findall(r"^(\w+) = ", config, re.MULTILINE))

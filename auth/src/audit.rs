@@ -49,7 +49,7 @@ impl AuditedChange {
 impl Drop for AuditedChange {
     fn drop(&mut self) {
         let Self { caller, operation, details, result } = self;
-        let (user, address) = (caller.name(), caller.address.map(display));
+        let (user, address) = (caller.proven_name(), caller.address.map(display));
         tracing::info!(target: "audit", user, address, operation, result, request = details, "change");
     }
 }

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use crate::table::Account;
 
+const ANONYMOUS: &str = ":anonymous";
+
 /// The sender of a request, as far as its credentials prove it.
 #[derive(Debug, Clone)]
 pub struct Caller {
@@ -47,10 +49,18 @@ impl Caller {
     /// Returns the name for the audit log. No user name contains a colon.
     pub(crate) fn name(&self) -> &str {
         match &self.identity {
-            Identity::Anonymous => ":anonymous",
+            Identity::Anonymous => ANONYMOUS,
             Identity::Unverified { name, .. } | Identity::Unchecked { name } => name,
             Identity::User(account) => &account.name,
             Identity::Node => ":node",
+        }
+    }
+
+    /// Like [`Self::name`], but never a name that the caller has merely claimed.
+    pub(crate) fn proven_name(&self) -> &str {
+        match self.identity {
+            Identity::Unverified { .. } | Identity::Unchecked { .. } => ANONYMOUS,
+            _ => self.name(),
         }
     }
 }

@@ -67,7 +67,8 @@ impl GuardedRoutes {
                     Err(status) => return Ok(status.into_http()),
                 }
             }
-            Needs::Inspected(..) => (Requirement::SUPER, String::new(), body),
+            // Only users have rules, so the resources do not matter.
+            Needs::Inspected(least, _) => (least(), String::new(), body),
         };
         if let Err(denial) = self.guard.authorize(&caller, rule.name, &requirement) {
             return Ok(encoding.reject(denial));

@@ -28,6 +28,7 @@ const INVALID_CREDENTIALS: &str = "the access key is unknown or disabled, or the
 pub struct Guard {
     cluster: String,
     mode: AuthMode,
+    allow_anonymous: bool,
     pub(crate) public_routes: bool,
     nodes_required: bool,
     table: ArcSwapOption<Table>,
@@ -42,10 +43,22 @@ impl Guard {
     /// Creates a guard without users. If `node_tls` is `Required`, the RPCs between nodes need a node's certificate,
     /// whatever the settings.
     pub fn new(cluster: &str, settings: &AuthSection, node_tls: NodeTlsMode) -> Arc<Self> {
+        Self::with_anonymous(cluster, settings, node_tls, false)
+    }
+
+    /// Like [`Self::new`], with the servers' setting `allow_anonymous`.
+    #[doc(hidden)]
+    pub fn with_anonymous(
+        cluster: &str,
+        settings: &AuthSection,
+        node_tls: NodeTlsMode,
+        allow_anonymous: bool,
+    ) -> Arc<Self> {
         let AuthSection { mode, public_routes } = *settings;
         Arc::new(Self {
             cluster: cluster.to_owned(),
             mode,
+            allow_anonymous,
             public_routes,
             nodes_required: node_tls == NodeTlsMode::Required || mode == AuthMode::Required,
             table: ArcSwapOption::empty(),
@@ -63,7 +76,7 @@ impl Guard {
 
     /// Returns whether clients are rejected because no table has been installed yet.
     pub fn lacks_users(&self) -> bool {
-        self.mode == AuthMode::Required && self.table.load().is_none()
+        self.mode == AuthMode::Required && !self.allow_anonymous && self.table.load().is_none()
     }
 
     pub(crate) fn requires_nodes(&self) -> bool {
@@ -128,7 +141,7 @@ impl Guard {
         operation: &str,
         requirement: &Requirement,
     ) -> Result<(), Denial> {
-        let Err(denial) = self.decide(caller, requirement) else { return Ok(()) };
+        let Err(denial) = self.admit(caller, requirement) else { return Ok(()) };
         let enforced = self.enforces(requirement);
         self.metrics.denied(denial.kind);
         self.denials.record(caller, operation, &denial, enforced);
@@ -152,7 +165,7 @@ impl Guard {
 
     /// Like [`Self::authorize`] without a record, for choosing the recipient of a push.
     pub fn permits(&self, caller: &Caller, requirement: &Requirement) -> bool {
-        !self.enforces(requirement) || self.decide(caller, requirement).is_ok()
+        !self.enforces(requirement) || self.admit(caller, requirement).is_ok()
     }
 
     /// Returns whether the caller has proved to be a node or a Super user, whether or not the mode demands it.
@@ -203,6 +216,17 @@ impl Guard {
 
     fn enforces(&self, requirement: &Requirement) -> bool {
         if requirement.role == Role::Node { self.nodes_required } else { self.mode == AuthMode::Required }
+    }
+
+    /// Like [`Self::decide`], but applies `allow_anonymous` to a caller who is not a valid user. The rules still bind those who are.
+    fn admit(&self, caller: &Caller, requirement: &Requirement) -> Result<(), Denial> {
+        let is_open = self.allow_anonymous && requirement.is_open_to_anonymous();
+        if is_open && caller.user().is_none() {
+            return Ok(());
+        }
+        // The user may be disabled, or have been deleted during a long poll.
+        self.decide(caller, requirement)
+            .or_else(|denial| if is_open && denial.kind != Forbidden { Ok(()) } else { Err(denial) })
     }
 
     fn decide(&self, caller: &Caller, requirement: &Requirement) -> Result<(), Denial> {

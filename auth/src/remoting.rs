@@ -62,7 +62,10 @@ fn identify(guard: &Guard, request: &Frame, address: SocketAddr) -> (Caller, Opt
     let caller =
         guard.authenticate(name, Some(address), |key| key.verifies_fields(&request.fields, &request.body));
     // A body is parsed only for a caller who is known.
-    let requirement = caller.user().and_then(|_| rules::requirement(request));
+    let requirement = match caller.user() {
+        Some(_) => rules::requirement(request),
+        None => Some(rules::without_user(request.code)),
+    };
     (caller, requirement)
 }
 

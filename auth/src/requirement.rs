@@ -134,6 +134,13 @@ impl Requirement {
         Self { origin, ..self }
     }
 
+    /// Returns whether `allow_anonymous` waives it. That leaves the users, the backups and the members protected.
+    pub(crate) fn is_open_to_anonymous(&self) -> bool {
+        let changes_cluster =
+            |needed: &Permission| needed.kind == ResourceType::Cluster && needed.actions != Actions::GET;
+        self.role == Role::User && !self.permissions.iter().any(changes_cluster)
+    }
+
     fn with(mut self, kind: ResourceType, name: String, actions: Actions) -> Self {
         let permission = Permission { kind, name, actions };
         if self.permissions.last() != Some(&permission) {

@@ -29,6 +29,26 @@ impl AuthSection {
             _ => Ok(()),
         }
     }
+
+    /// Checks the servers' setting `allow_anonymous`, for which this struct has no room.
+    #[doc(hidden)]
+    pub fn validate_anonymous(&self, allow_anonymous: bool) -> Result<(), (&'static str, &'static str)> {
+        if allow_anonymous && self.mode != AuthMode::Required {
+            return Err((
+                "allow_anonymous",
+                "needs `auth.mode = \"required\"`; the other modes deny no client",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the startup warning about `allow_anonymous`.
+    #[doc(hidden)]
+    pub fn anonymous_warning(allow_anonymous: bool) -> Option<String> {
+        let text = "allow_anonymous is set, so anyone who reaches a client or API port can read, send and delete messages; \
+                    see docs/operations/security.md";
+        allow_anonymous.then(|| text.to_owned())
+    }
 }
 
 /// Whether requests need credentials.

@@ -74,6 +74,9 @@ pub struct BrokerConfig {
     /// Transfer surplus leaderships to other members, so that every node leads about as many broker groups.
     /// Default true.
     pub balance_leaders: bool,
+    /// Serve applications and RocketMQ's tools without valid credentials. The console, users and rules, backups and
+    /// changes of members still need a user. Needs `auth.mode = "required"`; set it on all servers. Default false.
+    pub allow_anonymous: bool,
     /// The name servers.
     pub name: NameSection,
     /// The broker groups that this process is a member of.
@@ -398,7 +401,7 @@ impl Default for LimitsSection {
             metric_names_max: 1_000_000,
             leader_wait_ms_max: 1_800,
             commit_wait_ms_max: 1_900,
-            delay_ms_max: 40 * 86_400_000,
+            delay_ms_max: mq_protocol::internal::DEFAULT_DELAY_MS_MAX,
             transaction_check_after_ms: 6_000,
             transaction_check_interval_ms: 30_000,
             transaction_checks_max: 15,
@@ -428,6 +431,7 @@ impl Default for BrokerConfig {
             sets_member_wait: false,
             join: false,
             balance_leaders: true,
+            allow_anonymous: false,
             name: NameSection::default(),
             broker: BrokerSection::default(),
             timers: TimersSection::default(),

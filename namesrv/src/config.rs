@@ -1,5 +1,6 @@
 //! Settings of `mqnamesrv`. [`Config::validate`] checks them before anything is opened.
 
+pub(crate) mod full;
 pub mod offline;
 
 use std::path::PathBuf;

@@ -37,3 +37,9 @@ pub use config::{
 };
 pub use mq_node::Deps;
 pub use server::{NameServer, StartError};
+
+/// Items for `mqnamesrv`, which are not API.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::config::full::FullConfig;
+}

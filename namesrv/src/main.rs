@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use mq_namesrv::dump::Names;
+use mq_namesrv::internal::FullConfig;
 use mq_namesrv::{Config, Deps, NameServer, StartError, offline, recovery};
 use mq_node::health::Probes;
 use mq_node::startup::{self, ConfigArgs, Lifecycle};
@@ -87,30 +88,31 @@ fn main() -> ExitCode {
 }
 
 fn load(args: ConfigArgs) -> Result<Config, NotStarted> {
-    let loaded = args.into_sources().load::<Config>()?;
-    loaded.settings.validate().map_err(|error| loaded.reject(&error.key, error.problem))?;
-    Ok(loaded.settings)
+    let loaded = args.into_sources().load::<FullConfig>()?;
+    let config = loaded.settings.base();
+    config.validate().map_err(|error| loaded.reject(&error.key, error.problem))?;
+    Ok(config)
 }
 
 fn run(args: ConfigArgs, print: bool) -> Result<Exit, NotStarted> {
     seeded::admit().map_err(startup::invalid_environment)?;
-    let loaded = args.into_sources().load::<Config>()?;
-    let warnings = offline::validate(&loaded);
+    let loaded = args.into_sources().load::<FullConfig>()?;
+    let warnings = offline::validate_full(&loaded);
     if print {
         return settings::print_effective(&loaded, warnings);
     }
-    telemetry::start(loaded.settings.logging, mq_raft::log_filter, &warnings?)?;
+    telemetry::start(loaded.settings.base().logging, mq_raft::log_filter, &warnings?)?;
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     startup::block_on(runtime.worker_threads(2).thread_name("api"), serve(&loaded.settings))
 }
 
 /// Runs the name server until it is shut down.
-async fn serve(config: &Config) -> Result<Exit, NotStarted> {
-    let lifecycle = Lifecycle::new()?;
+async fn serve(full: &FullConfig) -> Result<Exit, NotStarted> {
+    let (config, lifecycle) = (full.base(), Lifecycle::new()?);
     let port = admin_http::bind("metrics_listen", &config.metrics_listen).await?;
     let (probes, security) = (Probes::default(), Arc::new(OnceLock::new()));
     monitoring::serve(&lifecycle.tasks, port, probes.routes(&["/metrics"]), Arc::clone(&security));
-    let start = NameServer::start(config, Deps::system(), lifecycle.shutdown.clone());
+    let start = NameServer::start_from(full, Deps::system(), lifecycle.shutdown.clone());
     let server = start.await.map_err(NotStarted::Start)?;
     let metrics = Metrics::new("mqnamesrv", env!("CARGO_PKG_VERSION"));
     metrics.register(|registry| server.register_metrics(registry));

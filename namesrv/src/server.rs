@@ -23,6 +23,7 @@ use prometheus_client::registry::Registry;
 
 use crate::api;
 use crate::config::Config;
+use crate::config::full::FullConfig;
 use crate::contact::Contact;
 use crate::disk::{DiskSpace, WitnessSpace};
 use crate::liveness::Liveness;
@@ -119,6 +120,13 @@ impl NameServer {
     /// # Errors
     /// Fails if a port is in use, or if the data directory is locked, corrupt or belongs to another node.
     pub async fn start(config: &Config, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
+        Self::start_from(&config.clone().into(), deps, shutdown).await
+    }
+
+    /// Like [`Self::start`], but takes every setting.
+    #[doc(hidden)]
+    pub async fn start_from(full: &FullConfig, deps: Deps, shutdown: Shutdown) -> Result<Self, StartError> {
+        let config = &full.base();
         let connections = connections(config)?;
         let lock = DataLock::acquire(deps.fs.as_ref(), &config.data)?;
         acl::protect_directory(deps.fs.as_ref(), &config.group().dir)?;
@@ -127,7 +135,12 @@ impl NameServer {
         let tls = Tls::load(&config.tls, &config.node_tls, deps.fs.as_ref(), &config.data, host.as_slice())?;
         let bound = Bound::bind("api_listen", &config.api_listen, Port::Api).await?;
         let transport = Transport::bind_with_tls(&config.raft_listen, tls.nodes().clone()).await?;
-        let guard = mq_auth::Guard::new(&config.cluster, &config.auth, config.node_tls.mode);
+        let guard = mq_auth::Guard::with_anonymous(
+            &config.cluster,
+            &config.auth,
+            config.node_tls.mode,
+            full.allow_anonymous,
+        );
         let (state, metrics) = (NameState::default(), NameMetrics::default());
         let (space, witnesses) =
             (Arc::new(DiskSpace::new(config.limits.free_bytes_min)), Arc::<Witnesses>::default());

@@ -9,6 +9,10 @@ use crate::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 pub const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
 /// The value of `limits.receive_batch_max` that `--rocketmq-defaults` sets.
 pub const ROCKETMQ_RECEIVE_BATCH_MAX: u32 = 32;
+/// The default of `limits.delay_ms_max`: 40 days.
+pub const DEFAULT_DELAY_MS_MAX: u64 = 40 * 86_400_000;
+/// The largest value of `limits.delay_ms_max`: 10 years.
+pub const DELAY_MS_LIMIT_MAX: u64 = 315_360_000_000;
 /// The longest retention of a topic or a broker: 10 years.
 pub const RETENTION_S_MAX: u64 = 315_360_000;
 

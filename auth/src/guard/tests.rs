@@ -149,6 +149,37 @@ fn roles_are_enforced_by_mode() {
 }
 
 #[test]
+fn anonymous_access_covers_applications_but_no_login_user_or_member() {
+    let settings = AuthSection { mode: AuthMode::Required, ..AuthSection::default() };
+    let guard = Guard::with_anonymous("prod", &settings, NodeTlsMode::Required, true);
+    let early = sign_in(&guard, "secret");
+    assert!(!guard.lacks_users());
+    guard.install(&table(User { disabled: true, ..user(&[]) }));
+    let (unknown, wrong) = (guard.caller("other", None), sign_in(&guard, "wrong"));
+    assert_eq!(wrong.proven_name(), ":anonymous");
+    for caller in [Caller::anonymous(None), early, unknown, wrong, sign_in(&guard, "secret")] {
+        let delete = Requirement::USER.topic("", "t", Actions::DELETE);
+        for open in [publish("t"), delete, Requirement::cluster(Actions::GET)] {
+            assert!(guard.permits(&caller, &open) && denied(&guard, &caller, &open).is_none(), "{caller:?}");
+        }
+        for closed in [Requirement::cluster(Actions::UPDATE), Requirement::SUPER, Requirement::NODE] {
+            assert!(
+                !guard.permits(&caller, &closed) && denied(&guard, &caller, &closed).is_some(),
+                "{caller:?}"
+            );
+        }
+        assert!(!guard.is_trusted(&caller));
+    }
+    guard.install(&table(user(&["allow pub Topic:own"])));
+    assert_eq!(denied(&guard, &sign_in(&guard, "secret"), &publish("t")), Some(Forbidden));
+    let log_in = |credentials: Option<&str>| {
+        let header = credentials.map(|text| format!("Basic {}", STANDARD.encode(text)));
+        guard.log_in(header.as_deref(), SocketAddr::from(([10, 0, 0, 9], 1))).is_ok()
+    };
+    assert_eq!([None, Some("app:wrong"), Some("app:secret")].map(log_in), [false, false, true]);
+}
+
+#[test]
 fn a_request_that_overlaps_the_first_table_can_be_retried() {
     let guard = empty_guard(AuthMode::Required, true);
     let early = sign_in(&guard, "secret");

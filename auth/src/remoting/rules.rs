@@ -41,6 +41,13 @@ pub(super) fn requirement(request: &Frame) -> Option<R> {
     request.of_clients().or_else(|| request.of_administrators()).or_else(|| of_cluster(request.0.code))
 }
 
+/// Returns the requirement for a caller who is no user. It decides whether `allow_anonymous` admits the request.
+pub(super) fn without_user(code: i32) -> R {
+    // RocketMQ's setup scripts change settings, and none of those that can change at run time concerns security.
+    let changes_settings = matches!(code, UPDATE_BROKER_CONFIG | UPDATE_NAMESRV_CONFIG);
+    of_cluster(code).filter(|needed| *needed == R::SUPER && !changes_settings).unwrap_or(R::USER)
+}
+
 #[derive(Clone, Copy)]
 struct Request<'a>(&'a Frame);
 
@@ -237,6 +244,14 @@ mod tests {
             ALL.iter().filter(|(code, _)| requirement(&Frame::request(*code).with_body(body)).is_none());
         assert_eq!(Vec::from_iter(missing), [&(0, ""); 0]);
         assert_eq!(requirement(&Frame::request(9_999)), None);
+    }
+
+    #[test]
+    fn anonymous_tools_may_do_all_but_manage_users() {
+        for code in [SEND_MESSAGE_V2, UPDATE_AND_CREATE_TOPIC, UPDATE_BROKER_CONFIG, PUT_KV_CONFIG, 9_999] {
+            assert!(without_user(code).is_open_to_anonymous(), "{code}");
+        }
+        assert!((AUTH_CREATE_USER..=AUTH_LIST_ACL).all(|code| !without_user(code).is_open_to_anonymous()));
     }
 
     #[test]

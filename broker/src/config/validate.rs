@@ -43,6 +43,7 @@ impl BrokerConfig {
         validate_consume(&self.consume)?;
         self.tls.validate().map_err(|(key, problem)| invalid(key, problem))?;
         self.auth.validate(self.node_tls.mode).map_err(|(key, problem)| invalid(key, problem))?;
+        self.auth.validate_anonymous(self.allow_anonymous).map_err(|(key, problem)| invalid(key, problem))?;
         if self.auth.public_routes {
             return Err(invalid("auth.public_routes", "applies only to name servers"));
         }
@@ -221,7 +222,7 @@ impl LimitsSection {
         in_range("limits.metric_names_max", self.metric_names_max.into(), 0, 1_000_000)?;
         in_range("limits.leader_wait_ms_max", self.leader_wait_ms_max, 0, 10_000)?;
         in_range("limits.commit_wait_ms_max", self.commit_wait_ms_max, 100, 60_000)?;
-        in_range("limits.delay_ms_max", self.delay_ms_max, 1_000, 315_360_000_000)?;
+        in_range("limits.delay_ms_max", self.delay_ms_max, 1_000, mq_protocol::internal::DELAY_MS_LIMIT_MAX)?;
         in_range("limits.transaction_check_after_ms", self.transaction_check_after_ms, 100, 3_600_000)?;
         in_range("limits.transaction_check_interval_ms", self.transaction_check_interval_ms, 100, 3_600_000)?;
         in_range("limits.transaction_checks_max", self.transaction_checks_max.into(), 1, 1_000)?;

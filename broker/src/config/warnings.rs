@@ -42,7 +42,9 @@ impl BrokerConfig {
         listeners.extend(self.console.enabled.then_some(("admin_listen", &*self.admin_listen)));
         let (raft_listen, tls, node_tls) = (&*self.raft_listen, self.tls.mode, self.node_tls.mode);
         let auth_required = self.auth.mode == mq_auth::AuthMode::Required;
-        Exposure { listeners, raft_listen, auth_required, tls, node_tls }.warnings()
+        let mut warnings = Exposure { listeners, raft_listen, auth_required, tls, node_tls }.warnings();
+        warnings.extend(mq_auth::AuthSection::anonymous_warning(self.allow_anonymous));
+        warnings
     }
 
     /// Warns where this node's configured Raft address differs from that in a group's stored membership, which wins.

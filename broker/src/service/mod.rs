@@ -156,7 +156,12 @@ impl BrokerService {
         Self {
             config: config.clone(),
             settings: SettingsCache::new(config),
-            guard: Guard::new(&config.cluster, &config.auth, config.node_tls.mode),
+            guard: Guard::with_anonymous(
+                &config.cluster,
+                &config.auth,
+                config.node_tls.mode,
+                config.allow_anonymous,
+            ),
             cluster,
             clients: Arc::new(Clients::new(config.limits.clients_max as usize)),
             producers: Arc::default(),

@@ -8,6 +8,7 @@ use tonic::{Request, Response};
 
 use super::status;
 use crate::config::Config;
+use crate::config::full::FullConfig;
 use crate::error::NameError;
 
 pub(super) struct SettingsApi {
@@ -28,7 +29,7 @@ impl SettingsApi {
     pub(super) fn update(&self, requested: &[Setting]) -> Result<(Setting, bool), NameError> {
         let parse = |_, setting: &Setting| match setting.key.trim().trim_start_matches("raftmq.") {
             LogLevel::KEY => settings::parse_level(setting),
-            key => Err(settings::not_changeable::<Config>(key, "`logging.level`")),
+            key => Err(settings::not_changeable::<FullConfig>(key, "`logging.level`")),
         };
         settings::check_size(requested).map_err(NameError::BadRequest)?;
         let level = requested.iter().try_fold(None, parse).map_err(NameError::BadRequest)?;

@@ -7,7 +7,7 @@ use mq_protocol::cluster::acl_change::{Change, UpdateUser};
 use mq_protocol::cluster::{AclChange, UserType};
 use mq_protocol::shape;
 use mq_remoting::request;
-use mq_tests::{Cluster, CommandExt, block_on};
+use mq_tests::{Cluster, CommandExt, block_on, read};
 
 use super::requests::{physical_offset, remoting, send_v2};
 use super::table::{self, Need};
@@ -56,6 +56,63 @@ fn every_request_needs_its_permission_on_every_port() {
             before.iter().filter(|(part, text)| **part != CLIENTS && after[*part] == **text).collect();
         assert!(unchanged.is_empty(), "the comparison misses the effect of accepted requests: {unchanged:?}");
     });
+}
+
+#[test]
+fn anonymous_access_leaves_the_users_the_members_and_the_console_protected() {
+    let builder = Cluster::builder().secure().set("console.enabled", "true");
+    let cluster = builder.set("remoting.vip_channel", "true").prepare();
+    for node in cluster.nodes() {
+        let plaintext =
+            |text: &str| text.replace("[tls]\nmode = \"required\"", "[tls]\nmode = \"permissive\"");
+        cluster.edit_config(&node, |text| format!("allow_anonymous = true\n{}", plaintext(text)));
+    }
+    cluster.start_all();
+    create(&cluster, &["orders", "old"], &["readers", "receivers", "old"]);
+    let (ports, transports) = (ports(&cluster), transports(&cluster));
+    block_on(async {
+        apply(&cluster, Users::default().changes()).await;
+        let port = ports.iter().find(|port| port.kind == Kind::Remoting).expect("a remoting port");
+        let sent =
+            Connection::new(&Transport::PLAINTEXT, &port.address).call(None, &send_v2("orders", "")).await;
+        let rows = table::rows(physical_offset(&sent));
+        let attempts =
+            Vec::from_iter(rows.iter().flat_map(|(need, request)| anonymous_attempts(*need, request)));
+        let (allowed, denied): (Vec<_>, Vec<_>) =
+            attempts.iter().partition(|one| one.expected == Expected::Served);
+        let (log, before) = (cluster.path("b1", "log"), state(&cluster).await);
+        let logged = read(&log).len();
+        let mut wrong = run(&ports, &transports, &allowed).await;
+        assert!(!read(&log)[logged..].contains("enforced="), "a served request was logged as a denial");
+        wrong.extend(run(&ports, &transports, &denied).await);
+        assert!(wrong.is_empty(), "wrong responses:\n{}", wrong.join("\n"));
+        assert_eq!(before["users"], state(&cluster).await["users"]);
+        let (browser, console) = (Transport::tls(&cluster), cluster.address("b1", "admin"));
+        for (user, status) in
+            [(None, 401), (Some(User::named("unknown")), 401), (Some(User::admin(&cluster)), 200)]
+        {
+            assert_eq!(browser.get(&console, "/", user.as_ref()).await.expect("a response").0, status);
+        }
+    });
+}
+
+fn anonymous_attempts(need: Need, request: &Request) -> Vec<Attempt<'_>> {
+    let is_served = match (need, request) {
+        (Need::Unserved, _) => return Vec::new(),
+        (Need::Super, Request::Remoting(frame)) => {
+            [request::UPDATE_BROKER_CONFIG, request::UPDATE_NAMESRV_CONFIG].contains(&frame.code)
+        }
+        (Need::Super | Need::Node, _) | (Need::Rules("Update Cluster:local"), Request::Grpc(_)) => false,
+        _ => true,
+    };
+    let expected = if is_served { Expected::Served } else { Expected::Unauthenticated };
+    let wrong_secret = User { secret: User::named("old").secret, ..User::named("root") };
+    let callers = [
+        ("nobody", None, Via::Plaintext),
+        ("an unknown key", Some(User::named("unknown")), Via::Tls),
+        ("a wrong secret", Some(wrong_secret), Via::Plaintext),
+    ];
+    callers.map(|(caller, user, via)| Attempt { request, caller: caller.into(), user, via, expected }).into()
 }
 
 /// The part of the state that accepted requests change and then change back.

@@ -106,10 +106,12 @@ impl Findings {
         } else if has_mode("tls", "off") && !old.masters.is_empty() {
             self.error("tls", "RaftMQ", "it rejects TLS, which RocketMQ enforces", remedy);
         }
-        match (has_mode("auth", "required"), authenticates(old)) {
+        let is_closed =
+            |config: &Value| config["auth"]["mode"] == "required" && config["allow_anonymous"] != true;
+        match (configs.iter().any(is_closed), authenticates(old)) {
             (true, true) => self.compare_users(cx, old).await?,
             (true, false) => {
-                let remedy = "set auth.mode = \"permissive\" on all nodes until every client has credentials";
+                let remedy = "set allow_anonymous = true on all nodes until every client has credentials";
                 self.error(
                     "authentication",
                     "RaftMQ",
@@ -122,7 +124,7 @@ impl Findings {
                     "authentication",
                     "RaftMQ",
                     "it admits anyone, and RocketMQ does not",
-                    "set auth.mode = \"required\"",
+                    "set auth.mode = \"required\", without allow_anonymous",
                 );
             }
             (false, _) => {}
