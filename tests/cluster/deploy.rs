@@ -43,6 +43,17 @@ fn init_rejects_bad_input_before_it_writes() {
         ("h1 h2 --load-balancer H2", "is a host"),
         ("h1 --data-dir data", "absolute path"),
         ("h1 --config-dir /a\"b", "absolute path"),
+        ("h1 --allow-anonymous --insecure", "cannot be used with"),
+        ("h1 --delay-levels 3651d", "3651d exceeds the limit of 3650d"),
+        ("h1 --set permission", "expected KEY=VALUE"),
+        ("h1 --set limits..body_bytes_max=1", "expected KEY=VALUE"),
+        ("h1 --set maxMessageSize=1", "a key of broker.toml"),
+        ("h1 --set console.hosts=[a", "not valid TOML"),
+        ("h1 --set limits={a=1}", "each of its keys"),
+        ("h1 --set cluster=other", "use -c"),
+        ("h1 --set auth.mode=off", "init decides auth.mode"),
+        ("h1 --set remoting=1", "init decides remoting"),
+        ("h1 --set console=true", "conflicts with the setting console.enabled"),
     ] {
         init(&dir, args).exits(2, message);
         assert!(!dir.exists(), "`init {args}` created the directory");
@@ -92,6 +103,61 @@ fn init_writes_private_files_once() {
     let open = work.path().join("open");
     init(&open, "h1 h2 --insecure").exits(0, "tolerates no failure");
     assert!(!open.join("pki").exists() && !read(open.join("hosts/h1/broker.toml")).contains("tls"));
+}
+
+#[test]
+fn init_merges_further_settings_and_opens_only_the_client_ports() {
+    let work = tempfile::tempdir().expect("tempdir");
+    let prepare = |name: &str, args: &str| {
+        let (dir, host) = (work.path().join(name), work.path().join(name).join("hosts/h1"));
+        let mut init = init(&dir, &format!("h1 {args}"));
+        init.args(["--delay-levels", "1s 50d", "--config-dir"]).arg(&host);
+        (init, host)
+    };
+    let server = |host: &Path, name: &str, args: &str| {
+        let mut server = command(bin_dir().join(format!("mq{name}")), args);
+        server.arg(host.join(format!("{name}.toml")));
+        server
+    };
+    let (mut open, host) = prepare(
+        "open",
+        "--allow-anonymous --rocketmq-defaults --set limits.body_bytes_max=1MiB --set limits.receive_batch_max=64 \
+         --set retention.file_reserved_s=1 --set retention.file_reserved_s=604800 --set console.hosts=['mq'] \
+         --set remoting.stop_grace_ms=7000 --set default_topic_queues=3",
+    );
+    let instructions = open.run();
+    assert!(
+        instructions.contains("https://h1:8082/") && !instructions.contains("AclClientRPCHook"),
+        "{instructions}"
+    );
+    for name in ["broker", "namesrv"] {
+        server(&host, name, "config check -c").exits(0, "allow_anonymous is set");
+        server(&host, name, "--set auth.mode=permissive -p -c").exits(2, "allow_anonymous");
+    }
+    let settings = server(&host, "broker", "-p -c").run();
+    for setting in [
+        "allow_anonymous = true",
+        "ignore_namespaces = true",
+        "default_topic_queues = 3",
+        "body_bytes_max = 1048576",
+        "receive_batch_max = 64",
+        "delay_ms_max = 4320000000",
+        "file_reserved_s = 604800",
+        "vip_channel = true",
+        "stop_grace_ms = 7000",
+        "[tls]\nmode = \"permissive\"",
+        "[node_tls]\nmode = \"required\"",
+        "[auth]\nmode = \"required\"",
+        "[console]\nenabled = true",
+        "hosts = [\"mq\"]",
+    ] {
+        assert!(settings.contains(setting), "no {setting} in {settings}");
+    }
+    prepare("short", "--set limits.delay_ms_max=3d").0.exits(0, "to the longest delay level, 4320000s");
+    let (mut long, host) = prepare("long", "--set limits.delay_ms_max=60d --set limits.colour=1");
+    assert_eq!(long.json()["allow_anonymous"], false);
+    assert!(read(host.join("broker.toml")).contains("delay_ms_max = \"60d\""));
+    server(&host, "broker", "config check -c").exits(2, "colour");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `init`: the settings and certificates of a new cluster, in one directory per host.
 
 mod instructions;
+mod overrides;
 mod plan;
 mod settings;
 mod stable_address;
@@ -74,12 +75,18 @@ pub(crate) struct Init {
     /// Also accept clients that do not use TLS
     #[arg(long, conflicts_with = "insecure")]
     allow_plaintext: bool,
+    /// Serve applications and RocketMQ's tools without credentials or TLS. Nodes keep mutual TLS, and the console its login
+    #[arg(long, conflicts_with = "insecure")]
+    allow_anonymous: bool,
     /// Delay levels, as in RocketMQ's messageDelayLevel: "1s 5m 2h" [default: RocketMQ's 18 levels]
     #[arg(long, value_name = "DELAYS", value_parser = plan::delay_levels)]
     delay_levels: Option<String>,
-    /// Use RocketMQ's defaults: the VIP ports, topics that the first send creates, and at most 32 messages per receive
+    /// Use RocketMQ's defaults: the VIP ports, topics that the first send creates, no gRPC namespaces, and at most 32 messages per receive
     #[arg(long)]
     rocketmq_defaults: bool,
+    /// Further setting of the brokers, with a dotted key and a TOML value; repeat it for several
+    #[arg(long, value_name = "KEY=VALUE", value_parser = overrides::parse)]
+    set: Vec<overrides::Override>,
 }
 
 pub(crate) fn run(options: &GlobalOptions, arguments: &Init) -> CliResult {
@@ -166,6 +173,8 @@ fn summary(plan: &Plan, dir: &Path) -> serde_json::Value {
         "cluster": plan.cluster,
         "directory": dir,
         "secure": plan.secure,
+        "allow_plaintext": plan.allow_plaintext,
+        "allow_anonymous": plan.allow_anonymous,
         "hosts": plan.hosts.iter().map(host).collect::<Vec<_>>(),
         "broker_groups": plan.groups().map(group).collect::<Vec<_>>(),
         "name_servers": plan.name_server_addresses(),

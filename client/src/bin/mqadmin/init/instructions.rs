@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::plan::Plan;
+use super::plan::{PROBE_PORT, Plan};
 use super::quote;
-use crate::host::directory::{self, ENVIRONMENT, HAPROXY, HAPROXY_KEEPALIVED, HAPROXY_RULES};
+use crate::host::directory::{self, ADMINISTRATOR, ENVIRONMENT, HAPROXY, HAPROXY_KEEPALIVED, HAPROXY_RULES};
 
 const SECURITY: &str = "  JVM      -Dtls.enable=true -Dtls.test.mode.enable=false -Dtls.client.authServer=true -Dtls.client.trustCertPath=ca.pem
   Java     pass new AclClientRPCHook(new SessionCredentials(USER, PASSWORD)) to each producer and consumer
@@ -46,10 +46,14 @@ pub(super) fn text(plan: &Plan, dir: &Path) -> String {
     }
     if let Some(target) = plan.custom_config_dir() {
         lines.push(format!(
-            "\nCopy {} to {target} on each host, and start the servers that it has files for:",
+            "\nCopy {} to {target} on each host, and check and start the servers that it has files for:",
             path("hosts/HOST")
         ));
-        lines.extend(["namesrv", "broker"].map(|server| format!("  mq{server} -c {target}/{server}.toml")));
+        lines.extend(["namesrv", "broker"].map(|server| {
+            format!(
+                "  mq{server} config check -c {target}/{server}.toml\n  mq{server} -c {target}/{server}.toml"
+            )
+        }));
         lines.push(format!("Then, on this machine:\n  {}", directory::command(dir, "bootstrap")));
     } else {
         lines.push(format!(
@@ -58,11 +62,19 @@ pub(super) fn text(plan: &Plan, dir: &Path) -> String {
         ));
     }
     lines.push(format!("  . {}\n  mqadmin status", path(ENVIRONMENT)));
+    if let Some((_, host)) = plan.brokers().next().filter(|_| plan.secure && plan.overrides.enables_console())
+    {
+        let address = host.address(PROBE_PORT);
+        lines.push(format!(
+            "\nLog in to https://{address}/ as {ADMINISTRATOR}, with the password in {ENVIRONMENT}."
+        ));
+    }
     lines.push(format!(
         "\nRemoting clients need:\n  Address  namesrvAddr={}",
         plan.name_server_addresses().join(";")
     ));
-    lines.extend(plan.secure.then(|| format!("  CA       {}\n{SECURITY}", path("pki/ca.pem"))));
+    let needs_credentials = plan.secure && !plan.allow_anonymous;
+    lines.extend(needs_credentials.then(|| format!("  CA       {}\n{SECURITY}", path("pki/ca.pem"))));
     lines.extend((plan.stable_hosts().is_empty() && plan.brokers().count() > 1).then(|| FAILOVER.to_owned()));
     lines.join("\n")
 }

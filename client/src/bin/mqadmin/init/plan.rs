@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
+use mq_protocol::internal::DELAY_MS_LIMIT_MAX;
 use mq_protocol::names::NODE_CERTIFICATE_NAME;
 
 use super::Init;
+use super::overrides::Overrides;
 use crate::certificates;
 use crate::error::{CliError, CliResult};
 use crate::host::directory::DEFAULT_CONFIG_DIR;
@@ -37,9 +39,9 @@ pub(super) struct Plan {
     pub timers: String,
     pub ipv6: bool,
     pub secure: bool,
-    pub rocketmq_defaults: bool,
     pub allow_plaintext: bool,
-    pub delay_levels: Option<String>,
+    pub allow_anonymous: bool,
+    pub overrides: Overrides,
     groups: u8,
     group_prefix: String,
 }
@@ -102,9 +104,9 @@ impl Plan {
                     .chain(&arguments.load_balancer)
                     .any(|name| is_ipv6(name)),
             secure: !arguments.insecure,
-            rocketmq_defaults: arguments.rocketmq_defaults,
-            allow_plaintext: arguments.allow_plaintext,
-            delay_levels: arguments.delay_levels.clone(),
+            allow_plaintext: arguments.allow_plaintext || arguments.allow_anonymous,
+            allow_anonymous: arguments.allow_anonymous,
+            overrides: Overrides::new(arguments)?,
             groups: arguments.groups,
             group_prefix: arguments.group_prefix.clone(),
             hosts,
@@ -218,8 +220,14 @@ impl Plan {
             )),
             _ => None,
         });
-        let open = "without TLS and access control, whoever reaches a port is an administrator";
-        sizes.chain((!self.secure).then(|| open.to_owned())).collect()
+        let open = "without TLS and access control, whoever reaches a port is an administrator; \
+                    --allow-anonymous opens only what applications need";
+        let anonymous = "whoever reaches a client or API port can read, send and delete messages";
+        let exposure = [(!self.secure).then_some(open), self.allow_anonymous.then_some(anonymous)];
+        sizes
+            .chain(exposure.into_iter().flatten().map(str::to_owned))
+            .chain(self.overrides.warning.clone())
+            .collect()
     }
 }
 
@@ -307,7 +315,11 @@ pub(super) fn group_prefix(text: &str) -> Result<String, String> {
 }
 
 pub(super) fn delay_levels(text: &str) -> Result<String, String> {
-    mq_remoting::delay_levels::parse(text).map(|_| Vec::from_iter(text.split_whitespace()).join(" "))
+    let (levels, delays) = (Vec::from_iter(text.split_whitespace()), mq_remoting::delay_levels::parse(text)?);
+    match levels.iter().zip(delays).find(|(_, ms)| *ms > DELAY_MS_LIMIT_MAX) {
+        Some((level, _)) => Err(format!("{level} exceeds the limit of {}d", DELAY_MS_LIMIT_MAX / 86_400_000)),
+        None => Ok(levels.join(" ")),
+    }
 }
 
 fn node_name(name: &str) -> CliResult<String> {

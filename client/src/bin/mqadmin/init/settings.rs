@@ -1,7 +1,5 @@
 //! The text of `namesrv.toml` and `broker.toml`. The plan admits no value that TOML would have to escape.
 
-use mq_protocol::internal::ROCKETMQ_RECEIVE_BATCH_MAX;
-
 use super::plan::{BROKER_API_PORT, CLIENT_PORT, Host, NAME_API_PORT, PROBE_PORT, Plan};
 
 const BROKER_RAFT_PORT: u16 = 10912;
@@ -16,7 +14,8 @@ pub(super) fn name_server(plan: &Plan, node: &str) -> String {
     };
     let members: String = plan.name_servers().map(member).collect();
     let name = format!("[name]\n{KEEP_ORDER}\nmembers = [\n{members}]\n");
-    [head(plan, node, "namesrv", &listeners), name, tail(plan)].join("\n")
+    let timers = format!("[timers]\nprofile = \"{}\"\n", plan.timers);
+    [vec![head(plan, node, "namesrv", &listeners), name, timers], security(plan)].concat().join("\n")
 }
 
 pub(super) fn broker(plan: &Plan, node: &str) -> String {
@@ -35,20 +34,13 @@ pub(super) fn broker(plan: &Plan, node: &str) -> String {
     let members: String = plan.brokers().map(member).collect();
     let name_servers = plan.name_server_addresses();
     let mut tables = vec![head(plan, node, "broker", &listeners)];
-    tables.extend(plan.delay_levels.iter().map(|levels| format!("delay_levels = \"{levels}\"\n")));
-    if plan.rocketmq_defaults {
-        tables.push("auto_create_topics = true\n".to_owned());
-        tables.push(format!("[limits]\nreceive_batch_max = {ROCKETMQ_RECEIVE_BATCH_MAX}\n"));
-        tables.push("[remoting]\nvip_channel = true\n".to_owned());
-    }
+    tables.extend(plan.overrides.tables());
     tables.push(format!("[name]\nmembers = [\"{}\"]\n", name_servers.join("\", \"")));
     for (name, port) in plan.groups() {
         tables.push(format!("[[broker.group]]\nname = \"{name}\"\n{KEEP_ORDER}\nmembers = [\n{members}]\n"));
         tables.push(format!("[[remoting.port]]\ngroup = \"{name}\"\nlisten = \"{}\"\n", listen(plan, port)));
     }
-    tables.push(tail(plan));
-    // Without access control, the console would let any browser that reaches it change the cluster.
-    tables.extend(plan.secure.then(|| "[console]\nenabled = true\n".to_owned()));
+    tables.extend(security(plan));
     tables.join("\n")
 }
 
@@ -59,26 +51,24 @@ fn listen(plan: &Plan, port: u16) -> String {
 fn head(plan: &Plan, node: &str, server: &str, listeners: &[(&str, u16)]) -> String {
     let listener = |(name, port): &(&str, u16)| format!("{name}_listen = \"{}\"\n", listen(plan, *port));
     let (cluster, listeners) = (&plan.cluster, listeners.iter().map(listener).collect::<String>());
+    let anonymous = if plan.allow_anonymous { "\nallow_anonymous = true\n" } else { "" };
     format!(
-        "cluster = \"{cluster}\"\nnode = \"{node}\"\ndata = \"{}/{server}\"\n\n{listeners}",
+        "cluster = \"{cluster}\"\nnode = \"{node}\"\ndata = \"{}/{server}\"\n\n{listeners}{anonymous}",
         plan.data_dir
     )
 }
 
-fn tail(plan: &Plan) -> String {
-    let timers = format!("[timers]\nprofile = \"{}\"\n", plan.timers);
+fn security(plan: &Plan) -> Vec<String> {
     if !plan.secure {
-        return timers;
+        return Vec::new();
     }
     let dir = &plan.config_dir;
     let files = format!("certificate = \"{dir}/tls/node.pem\"\nkey = \"{dir}/tls/node.key\"\n");
     let name = plan.custom_node_name().map(|name| format!("name = \"{name}\"\n")).unwrap_or_default();
     let mode = if plan.allow_plaintext { "permissive" } else { "required" };
-    [
-        timers,
+    vec![
         format!("[tls]\nmode = \"{mode}\"\n{files}"),
         format!("[node_tls]\nmode = \"required\"\nca = \"{dir}/tls/ca.pem\"\n{files}{name}"),
         "[auth]\nmode = \"required\"\n".to_owned(),
     ]
-    .join("\n")
 }
