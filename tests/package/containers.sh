@@ -25,9 +25,16 @@ python=$RAFTMQ_CONTAINER_TOOLS/venv/bin/python
 "$python" -B tests/package/containers.py "$work" "raftmq:$version"
 
 cd "$work"
-for option in --load-balancer=mq.example.net --virtual-ips; do
-  [[ $("$top/deploy/helm/init.sh" "$option" 2>&1) == *"does not apply"* && ! -e raftmq-cluster ]] || fail "init.sh accepts $option"
-done
+# init_rejects TEXT ARGUMENT...
+init_rejects() {
+  [[ $("$top/deploy/helm/init.sh" "${@:2}" 2>&1) == *"$1"* && ! -e raftmq-cluster ]] || fail "init.sh does not reject ${*:2} with '$1'"
+}
+init_rejects "does not apply" --load-balancer=mq.example.net
+init_rejects "does not apply" --virtual-ips
+init_rejects --allow-anonymous --insecure
+init_rejects "h1 is not a pod" h1
+for prefix in Raftmq raft_mq 1mq; do init_rejects "$prefix cannot name a Service" --group-prefix "$prefix"; done
+init_rejects colour --set limits.colour=1
 NAMESPACE=queues "$top/deploy/helm/init.sh" --timers test
 "$top/deploy/helm/values.sh" >members.yaml
 render() { KUBECONFIG=/dev/null helm template raftmq "$top/deploy/helm/raftmq" --namespace queues --values members.yaml "$@"; }
@@ -43,6 +50,22 @@ for option in data-dir config-dir; do
   (cd "$option" && NAMESPACE=queues "$top/deploy/helm/init.sh" "--$option" /tmp/elsewhere && "$top/deploy/helm/values.sh" >members.yaml)
   rejects /tmp/elsewhere --values "$option/members.yaml"
 done
+# What `mqadmin migrate check` proposes, with the longest prefix.
+mkdir proposed
+(
+  cd proposed
+  NAMESPACE=queues "$top/deploy/helm/init.sh" -c raftmq --group-prefix "raftmq$(printf %026d 0)" --allow-anonymous --delay-levels '1s 50d' \
+    --rocketmq-defaults --set limits.body_bytes_max=1048576 --set 'console.hosts=["a", "b"]'
+  "$top/deploy/helm/values.sh" >members.yaml
+  render >chart.yaml
+  kubernetes-validate --strict --quiet --kubernetes-version 1.30 chart.yaml
+  # The schema does not check the names of ports.
+  names=$(sed -n 's/.*{ name: \([^,]*\), \(port\|containerPort\):.*/\1/p' chart.yaml)
+  if [[ $names != *vip-10929* ]] || grep -vxE '[a-z][-a-z0-9]{0,14}' <<<"$names"; then fail "invalid port names: $names"; fi
+  sed -i 's/"raftmq0*-b"/"Other"/' raftmq-cluster/hosts/broker-*/broker.toml
+  "$top/deploy/helm/values.sh" >members.yaml
+  rejects "cannot name a Service"
+)
 render >chart.yaml
 render --set join=null,maintenance=null | cmp - chart.yaml
 kubernetes-validate --strict --quiet --kubernetes-version 1.30 chart.yaml

@@ -45,14 +45,17 @@
 {{- $clients := dict "grpc" 8081 "api" 10911 }}
 {{- range $settings.remoting.port }}
   {{- $port := splitList ":" .listen | last | atoi }}
-  {{- $suffix := trimPrefix "broker-" .group }}
+  {{- if or (not (regexMatch "^[a-z]([-a-z0-9]{0,61}[a-z0-9])?$" .group)) (has .group (list "broker" "namesrv" "raftmq")) }}
+    {{- fail (printf "broker group %q cannot name a Service: expected up to 63 lowercase letters, digits or '-', starting with a letter, other than broker, namesrv and raftmq" .group) }}
+  {{- end }}
   {{- $ports := dict "remoting" $port }}
+  {{- /* A port's name has at most 15 characters, so it cannot contain the group's. */}}
   {{- if ne $port 10911 }}
-    {{- $_ := set $clients (print "remoting-" $suffix) $port }}
+    {{- $_ := set $clients (print "remoting-" $port) $port }}
   {{- end }}
   {{- if $settings.remoting.vip_channel }}
     {{- $_ := set $ports "vip" (sub $port 2) }}
-    {{- $_ := set $clients (print "vip-" $suffix) (sub $port 2) }}
+    {{- $_ := set $clients (print "vip-" (sub $port 2)) (sub $port 2) }}
   {{- end }}
   {{- $_ := set $groups .group $ports }}
 {{- end }}
