@@ -141,8 +141,11 @@ impl Reporter {
             (reported.index, reported.permission, reported.floor) = (None, Some(permission), applied);
         }
         let current_index = view.topics_index().max(reported.floor);
-        let masked =
-            |topic: &Arc<Topic>| TopicInfo { permission: topic.permission & permission, ..topic_info(topic) };
+        let masked = |topic: &Arc<Topic>| TopicInfo {
+            queues: view.routed_queues(topic),
+            permission: topic.permission & permission,
+            ..topic_info(topic)
+        };
         let (index, increment, full) = if reported.index == Some(current_index) {
             // Nothing changed: a report without topics is a heartbeat.
             (current_index, None, None)

@@ -91,7 +91,7 @@ impl ClusterView {
             let known = group.topic(&topic.namespace, &topic.name)?;
             Some(Route {
                 broker_group: group.name.clone(),
-                queues: known.queues,
+                queues: group.open().ok()?.view.routed_queues(&known),
                 permission: known.permission & group.permission(),
                 topic_type: known.message_type,
                 write_queues: known.write_queues,

@@ -306,8 +306,10 @@ impl BrokerApply {
         if let Some((end, _)) = self.last {
             self.shared.index.follow(end);
         }
+        // Trims may have emptied closed queues.
+        let routes_changed = self.machine.update_routes(id.index.0);
         *self.shared.applied.lock() = id;
-        if topics_changed {
+        if topics_changed || routes_changed {
             let removed = self.shared.catalog.read().topics_removed();
             self.shared.topics_removed.store(removed, Ordering::Release);
             self.shared.topics_changed.send_replace(id.index.0);

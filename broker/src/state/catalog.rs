@@ -141,6 +141,8 @@ pub(crate) struct Catalog {
     topics_removed: u64,
     groups_removed: u64,
     changes: TopicChanges,
+    /// The number of queues in routes, by topic id. It has a meaning only while the topic has closed queues.
+    routed_queues: FxHashMap<u32, u32>,
     topic_names: Names<Topic>,
     group_names: Names<SubscriptionGroup>,
 }
@@ -281,6 +283,30 @@ impl Catalog {
         self.topics.insert(key, topic);
     }
 
+    pub(crate) fn routed_queues(&self, topic: &Topic) -> u32 {
+        let count = self.routed_queues.get(&topic.id).copied().unwrap_or(topic.queues);
+        count.min(topic.queues).max(topic.write_queue_count())
+    }
+
+    /// Sets the number of queues in a topic's routes. Returns whether that changes the topic.
+    pub(crate) fn set_routed_queues(&mut self, topic: &Topic, count: u32, index: u64) -> bool {
+        let changed = self.routed_queues.insert(topic.id, count) != Some(count);
+        if changed {
+            self.changes.record(index, full_name(&topic.namespace, &topic.name));
+        }
+        changed
+    }
+
+    pub(crate) fn forget_routed_queues(&mut self, topic_id: u32) {
+        self.routed_queues.remove(&topic_id);
+    }
+
+    /// Iterates over the topics with this name that have a namespace.
+    pub(crate) fn namespaced_topics(&self, name: &str) -> impl Iterator<Item = &Arc<Topic>> {
+        let namespaces = self.topic_names.0.iter().filter(|(namespace, _)| namespace.is_some());
+        namespaces.filter_map(move |(_, topics)| topics.get(name))
+    }
+
     /// Returns the number of topics deleted since the state was opened.
     pub(crate) fn topics_removed(&self) -> u64 {
         self.topics_removed
@@ -290,6 +316,7 @@ impl Catalog {
         let key = full_name(&topic.namespace, &topic.name);
         self.topics_removed += 1;
         self.topics_by_id.remove(&topic.id);
+        self.routed_queues.remove(&topic.id);
         self.topic_names.remove(&topic.namespace, &topic.name);
         self.topics.remove(&key);
         self.changes.record(index, key);

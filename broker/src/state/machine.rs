@@ -14,6 +14,7 @@ mod pending;
 mod redrive;
 mod resources;
 mod results;
+mod routes;
 mod send_back;
 mod thin;
 mod trim;
@@ -83,9 +84,9 @@ pub(crate) struct Effects {
     pub removed: Vec<(u32, u32)>,
     /// Topics whose long polls must be woken.
     pub wake: BTreeSet<u32>,
-    /// Whether a topic was created, updated or deleted.
+    /// Whether a topic was created, updated or deleted, or its routes list another number of queues.
     pub topics_changed: bool,
-    /// The queues of those topics, whose pulls must be woken.
+    /// The queues of the updated and deleted topics, whose pulls must be woken.
     pub changed_queues: Vec<QueueId>,
     /// Requests for a digest of the state after this frame.
     pub marks: Vec<DigestMarkCommand>,
@@ -138,6 +139,8 @@ pub(crate) struct Machine {
     max_outcomes: u64,
     /// Level of the last frame; 0 before the first.
     feature_level: u32,
+    /// The ids of the topics that await [`Self::update_routes`].
+    stale_routes: BTreeSet<u32>,
     /// This and the following fields are shared with readers, which never write them.
     pub retained: Arc<RwLock<Retained>>,
     pub corrections: Corrections,
@@ -158,12 +161,13 @@ impl Machine {
         let mut catalog = Catalog::default();
         topics.iter().for_each(|topic| catalog.put_topic(Arc::clone(topic), 0));
         groups.iter().for_each(|group| catalog.put_group(Arc::clone(group)));
-        Ok(Self {
+        let mut machine = Self {
+            stale_routes: topics.iter().map(|topic| topic.id).collect(),
             topics,
             groups,
-            timers: Schedule::load(shared, TIMER_FAMILIES)?,
+            timers: Schedule::load_pending(shared, TIMER_FAMILIES)?,
             outcomes: Schedule::load(shared, OUTCOME_FAMILIES)?,
-            halves: Schedule::load(shared, HALF_FAMILIES)?,
+            halves: Schedule::load_pending(shared, HALF_FAMILIES)?,
             expired: Schedule::load(shared, EXPIRED_FAMILIES)?,
             pins: PinnedRecords::load(shared, windows.segment_size)?,
             locks: QueueLocks::load(state)?,
@@ -180,7 +184,9 @@ impl Machine {
             members: Arc::new(RwLock::new(Members::load(state)?)),
             redriven: Arc::new(RwLock::new(Redriven::load(state)?)),
             request_modes: Arc::new(RwLock::new(RequestModes::load(state)?)),
-        })
+        };
+        machine.update_routes(0);
+        Ok(machine)
     }
 
     pub(crate) fn topics(&self) -> &Topics {
@@ -238,6 +244,7 @@ impl Machine {
         self.date_recovery_purge(head, effects, batch);
         self.producers.end_frame(head.index, head.lease_time, batch);
         self.dedup.end_frame(head.index, head.lease_time, batch);
+        effects.topics_changed |= self.update_routes(head.index);
         if effects.topics_changed {
             self.catalog.write().end_frame(head.index);
         }
@@ -283,6 +290,7 @@ impl Machine {
         for (queue, min) in minimums {
             if let Some(before) = self.topics.raise(*queue, min.0, batch) {
                 raised.insert(*queue, (before, min.0));
+                self.queue_changed(*queue);
                 // An ordered group may have been blocked by a purged message.
                 effects.wake.insert(queue.topic_id);
             }
@@ -430,6 +438,7 @@ impl Machine {
     }
 
     fn count(&mut self, queue: QueueId, size: Size) {
+        self.queue_changed(queue);
         if self.feature_level >= feature_level::KEPT_FILES {
             self.topics.count(queue, size);
         }

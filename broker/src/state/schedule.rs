@@ -10,18 +10,21 @@
 //!
 //! Invariant: both families contain the same entries, and each entry has one time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use mq_store::{State, StoreError, WriteBatch};
+use mq_store::{QueueId, State, StoreError, WriteBatch};
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
 use super::keys::{CorruptState, KeyReader, META};
 use super::types::{ITEM_ID_LEN, ItemId, MachineError};
 
 pub(crate) const TIME_KEY_LEN: usize = 8 + ITEM_ID_LEN;
+/// The most entries that are read at startup to count them by queue.
+const COUNTED_MAX: u64 = 1_000_000;
 
 /// Encodes a by-time key, which is also the source key of a delay pointer.
 pub(crate) fn time_key(time: u64, at: ItemId) -> [u8; TIME_KEY_LEN] {
@@ -55,6 +58,28 @@ pub(crate) struct Entry {
     pub value: Vec<u8>,
 }
 
+/// The numbers of entries by the queue with which their values begin.
+#[derive(Debug, Default)]
+struct QueueCounts {
+    counts: FxHashMap<QueueId, u64>,
+    /// The ids of the topics in which a queue has got its first entry or lost its last.
+    changed: BTreeSet<u32>,
+}
+
+impl QueueCounts {
+    fn add(&mut self, value: &[u8], difference: i64) {
+        let Some(queue) = KeyReader(value).queue() else { return };
+        let count = self.counts.entry(queue).or_default();
+        let before = std::mem::replace(count, count.saturating_add_signed(difference));
+        if before == 0 || *count == 0 {
+            self.changed.insert(queue.topic_id);
+        }
+        if *count == 0 {
+            self.counts.remove(&queue);
+        }
+    }
+}
+
 /// The writer's view of a schedule.
 #[derive(Debug)]
 pub(crate) struct Schedule {
@@ -68,6 +93,7 @@ pub(crate) struct Schedule {
     changed: bool,
     /// No entry lies below this key.
     first_from: [u8; TIME_KEY_LEN],
+    by_queue: Option<QueueCounts>,
 }
 
 impl Schedule {
@@ -84,7 +110,32 @@ impl Schedule {
             count,
             changed: false,
             first_from: [0; TIME_KEY_LEN],
+            by_queue: None,
         })
+    }
+
+    /// Like [`Self::load`], for messages that will enter a queue. Counts them by queue, unless that would delay the start.
+    pub(crate) fn load_pending(state: &Arc<dyn State>, families: Families) -> Result<Self, MachineError> {
+        let schedule = Self::load(state, families)?;
+        let (mut by_queue, mut left) = (QueueCounts::default(), schedule.count);
+        if (1..=COUNTED_MAX).contains(&left) {
+            state.scan(families.by_time, &[], None, &mut |_, value| {
+                by_queue.add(value, 1);
+                left -= 1;
+                left > 0
+            })?;
+        }
+        Ok(Self { by_queue: (schedule.count <= COUNTED_MAX).then_some(by_queue), ..schedule })
+    }
+
+    /// Returns false if no entry is for `queue`.
+    pub(crate) fn may_enter(&self, queue: QueueId) -> bool {
+        self.by_queue.as_ref().is_none_or(|by_queue| by_queue.counts.contains_key(&queue))
+    }
+
+    /// Returns the ids of the topics for which [`Self::may_enter`] has changed since the last call.
+    pub(crate) fn take_changed_topics(&mut self) -> BTreeSet<u32> {
+        self.by_queue.as_mut().map(|by_queue| std::mem::take(&mut by_queue.changed)).unwrap_or_default()
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -119,6 +170,7 @@ impl Schedule {
         let (id, key) = (at.encode(), time_key(time, at));
         batch.put(self.families.by_id, &id, &time.to_be_bytes());
         batch.put(self.families.by_time, &key, &value);
+        self.by_queue.iter_mut().for_each(|by_queue| by_queue.add(&value, 1));
         self.overlay_ids.insert(id, Some(time));
         self.overlay.insert(key, Some(value));
         self.first_from = self.first_from.min(key);
@@ -131,6 +183,7 @@ impl Schedule {
         let (id, key) = (entry.id.encode(), time_key(entry.time, entry.id));
         batch.delete(self.families.by_id, &id);
         batch.delete(self.families.by_time, &key);
+        self.by_queue.iter_mut().for_each(|by_queue| by_queue.add(&entry.value, -1));
         self.overlay_ids.insert(id, None);
         self.overlay.insert(key, None);
         self.count = self.count.saturating_sub(1);

@@ -151,6 +151,20 @@ impl StateView {
         self.shared().catalog.read().topic_by_id(id)
     }
 
+    /// Returns the number of queues that a topic's routes list. They omit the last queues if those are no write queues and
+    /// have neither stored nor pending messages.
+    pub(crate) fn routed_queues(&self, topic: &Topic) -> u32 {
+        if topic.write_queues == 0 {
+            return topic.queues;
+        }
+        self.shared().catalog.read().routed_queues(topic)
+    }
+
+    /// Returns the topics with this name that have a namespace.
+    pub(crate) fn namespaced_topics(&self, name: &str) -> Vec<Arc<Topic>> {
+        self.shared().catalog.read().namespaced_topics(name).cloned().collect()
+    }
+
     /// Returns all topics, sorted by namespace and name.
     #[must_use]
     pub fn topics(&self) -> Vec<Arc<Topic>> {

@@ -67,7 +67,7 @@ impl BrokerService {
         Ok(response)
     }
 
-    /// Numbers a topic's queues across its broker groups, so that their leaders together deal them out evenly. The
+    /// Numbers the queues in a topic's routes across its broker groups, so that their leaders together deal them out evenly. The
     /// topic's name shifts the numbers, or the first member would get every topic's first queue.
     fn first_queue_number(&self, topic: &Resource, broker_group: &str) -> u64 {
         let copies = self.cluster.copies(topic).into_iter();

@@ -44,10 +44,11 @@ impl BrokerService {
         self.open_groups().map(|group| self.local_group(group))
     }
 
-    /// Returns the copies of a topic, with the permission that routes show.
+    /// Returns the copies of a topic, with the queues and the permission that routes show.
     pub(crate) fn local_copies(&self, topic: &str) -> impl Iterator<Item = (LocalGroup<'_>, Topic)> {
         self.open_groups().filter_map(move |group| {
             let mut copy = Topic::clone(&*group.topic("", topic)?);
+            copy.queues = group.open().ok()?.view.routed_queues(&copy);
             copy.permission &= group.permission();
             Some((self.local_group(group), copy))
         })

@@ -55,6 +55,7 @@ impl Machine {
                 if topic.placement.is_empty() {
                     self.handovers.write().remove_topic(topic.id, batch);
                 }
+                self.stale_routes.insert(topic.id);
                 self.catalog.write().put_topic(topic, head.index);
             }
             topics::Changed::Deleted(topic) => {

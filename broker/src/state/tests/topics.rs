@@ -293,3 +293,45 @@ fn readers_see_the_topics_index_of_a_frame_only_after_its_last_item() {
     assert_eq!((catalog.topics_index(), catalog.topics_with_index().0), (2, 2));
     assert_eq!(catalog.topics_changed_since(0).expect("kept").index, 2);
 }
+
+#[test]
+fn routes_end_with_the_last_closed_queue_that_has_a_stored_or_pending_message() {
+    use mq_protocol::cluster::end_transaction_command::Resolution;
+
+    use super::pointers::{delayed, due_pointers, recall, time};
+    use super::transactions::{end, half};
+
+    // The number of queues in the route, and whether the last frame has changed the topic for the name servers.
+    let route = |fixture: &Fixture| {
+        let catalog = fixture.machine.catalog.read();
+        let topic = catalog.topic("", "t").expect("the topic");
+        (catalog.routed_queues(&topic), catalog.topics_index() + 1 == fixture.log.len() as u64)
+    };
+    let mut fixture = Fixture::new();
+    fixture.feature_level = mq_protocol::feature_level::LATEST;
+    fixture.apply_one(put_topic("t", Some(8)));
+    let recalled = fixture.apply_one(delayed((1, 1, 7), 200, Origin::Anonymous)).index;
+    let open = fixture.apply_one(half((1, 1, 6), 1_000, Origin::Anonymous)).index;
+    fixture.apply_one(delayed((1, 1, 5), 100, Origin::Anonymous));
+    fixture.apply_one(put_topic("t", Some(4)));
+    assert_eq!(route(&fixture), (8, true));
+    fixture.restart();
+    assert_eq!(route(&fixture).0, 8);
+    fixture.apply_one(recall((recalled, 0)));
+    assert_eq!(route(&fixture), (7, true));
+    fixture.apply_one(end((open, 0), Resolution::Rollback));
+    assert_eq!(route(&fixture), (6, true));
+    let due = [vec![time(100)], due_pointers(&fixture, 100)].concat();
+    assert_eq!(fixture.frame(&due)[1].code(), Code::Ok);
+    assert_eq!(route(&fixture), (6, false), "the delayed message is stored now");
+
+    let minimums = [(queue_id(5), QueueOffset(1))].into();
+    fixture.machine.raise_minimums(&minimums, &mut WriteBatch::new(), &mut fixture.effects);
+    assert!(fixture.machine.update_routes(fixture.log.len() as u64 - 1));
+    assert_eq!(route(&fixture), (4, true), "retention has deleted it");
+    // A producer with an old route.
+    fixture.send(1, 4);
+    assert_eq!(route(&fixture), (5, true));
+    fixture.apply_one(delayed((1, 1, 6), 300, Origin::Anonymous));
+    assert_eq!(route(&fixture), (7, true));
+}

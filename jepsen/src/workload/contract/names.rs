@@ -135,7 +135,11 @@ pub(super) async fn routes(c: &mut Actor) -> Step {
     for topic in &mut topics {
         let copy = topic.topic_info().await?;
         let copy = copy.map(|copy| {
-            ([copy.queues, copy.write_queues, copy.permission, copy.message_type], copy.placement)
+            // The topics are empty, so their routes have only the write queues.
+            (
+                [copy.write_queue_count(), copy.write_queues, copy.permission, copy.message_type],
+                copy.placement,
+            )
         });
         expected.push((Vec::from_iter(copy), BTreeSet::new()));
     }
