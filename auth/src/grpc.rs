@@ -18,7 +18,7 @@ use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
 pub use self::rules::settings;
-use self::rules::{Needs, Rule};
+use self::rules::{Namespace, Needs, Rule};
 use crate::caller::Identity;
 use crate::{AuditedChange, Caller, Class, Denial, DenialKind, Guard, Requirement};
 
@@ -28,12 +28,20 @@ pub struct GuardedRoutes {
     routes: Routes,
     guard: Arc<Guard>,
     request_bytes_max: usize,
+    ignores_namespaces: bool,
 }
 
 impl GuardedRoutes {
     /// Guards `routes`, whose requests have at most `request_bytes_max` bytes.
     pub fn new(routes: Routes, guard: Arc<Guard>, request_bytes_max: usize) -> Self {
-        Self { routes: routes.prepare(), guard, request_bytes_max }
+        Self { routes: routes.prepare(), guard, request_bytes_max, ignores_namespaces: false }
+    }
+
+    /// Sets whether the handlers ignore the namespaces of producers and consumers. The rules then apply to the bare names.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ignore_namespaces(self, ignores_namespaces: bool) -> Self {
+        Self { ignores_namespaces, ..self }
     }
 
     /// Serves a request.
@@ -55,7 +63,10 @@ impl GuardedRoutes {
                 (Requirement::SUPER, String::new(), body)
             }
             Needs::Inspected(_, inspect) if is_audited || caller.user().is_some() => {
-                let namespace = header(&head.headers, headers::NAMESPACE);
+                let namespace = match self.ignores_namespaces {
+                    true => Namespace::Ignored,
+                    false => Namespace::Header(header(&head.headers, headers::NAMESPACE)),
+                };
                 let inspected = body::only_message(body, self.request_bytes_max).await.and_then(|framed| {
                     let message = framed.slice(body::PREFIX..);
                     let found =
@@ -160,4 +171,4 @@ fn status(denial: Denial) -> Status {
 }
 
 /// Decodes a request. Returns its requirement and, for a change, its description.
-type Inspect = fn(Bytes, &str) -> Result<(Requirement, String), prost::DecodeError>;
+type Inspect = fn(Bytes, Namespace<'_>) -> Result<(Requirement, String), prost::DecodeError>;

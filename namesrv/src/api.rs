@@ -60,11 +60,19 @@ pub(crate) fn serve(bound: Bound, node: &Arc<Node>, config: &Config, connections
     let handler = RemotingApi::new(node.clone(), config, bound.address().port()).into_handler();
     let permits = Arc::new(Semaphore::new(connections_max as usize));
     let bound = bound.with_remoting(Remoting::new(node.tls.clients().clone(), permits, handler));
-    bound.serve_with(limits, node.tls.api(), move |request: http::Request<_>| {
+    let (security, node) = (node.tls.api(), node.clone());
+    bound.serve_with(limits, security, move |mut request: http::Request<_>| {
         let timeout =
             request.headers().get(headers::TIMEOUT).and_then(|value| parse_timeout(value.to_str().ok()?));
-        let routes = if request.uri().path().starts_with("/apache.") { &rocketmq } else { &own };
-        let response = routes.clone().call(request.map(tonic::body::Body::new));
+        let routes = if request.uri().path().starts_with("/apache.") {
+            // It is read once, because the guard and the handler must agree.
+            let ignored = remoting::ignores_namespaces(&node);
+            request.extensions_mut().insert(rocketmq::IgnoreNamespaces(ignored));
+            rocketmq.clone().ignore_namespaces(ignored)
+        } else {
+            own.clone()
+        };
+        let response = routes.call(request.map(tonic::body::Body::new));
         async move {
             let response = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), response).await;
             response.unwrap_or_else(|_| Ok(tonic::Status::cancelled("Timeout expired").into_http()))

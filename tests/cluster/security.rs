@@ -42,6 +42,12 @@ fn tenants_are_isolated_and_revocations_apply_at_once() {
     });
 }
 
+#[test]
+fn rules_apply_to_the_bare_names_if_namespaces_are_ignored() {
+    let cluster = Cluster::builder().set("ignore_namespaces", "true").secure().start();
+    block_on(tenants::check_ignored_namespaces(&cluster));
+}
+
 fn admin(cluster: &Cluster) -> Admin {
     cluster.client().build().expect("valid settings").admin().timeout(TIMEOUT)
 }

@@ -1,6 +1,6 @@
 //! Applies the rule of an RPC to a request that reaches the service without gRPC, as those of the web console do.
 
-use super::rules::{self, Needs};
+use super::rules::{self, Namespace, Needs};
 use crate::{AuditedChange, Caller, Class, Denial, Guard, Requirement};
 
 impl Guard {
@@ -26,8 +26,7 @@ impl Guard {
 fn inspect(path: &str, request: &impl prost::Message) -> (Requirement, String) {
     match &rules::of(path).needs {
         Needs::Fixed(requirement) => (requirement.clone(), String::new()),
-        Needs::Inspected(_, inspect) => {
-            inspect(request.encode_to_vec().into(), "").unwrap_or((Requirement::SUPER, String::new()))
-        }
+        Needs::Inspected(_, inspect) => inspect(request.encode_to_vec().into(), Namespace::Header(""))
+            .unwrap_or((Requirement::SUPER, String::new())),
     }
 }

@@ -58,26 +58,34 @@ fn fixed(requirement: R) -> (Class, Needs) {
     (Class::Plain, Needs::Fixed(requirement))
 }
 
-/// Derives the requirement from the decoded request and, if named, the namespace header.
+/// Derives the requirement from the decoded request and, if named, its [`Namespace`].
 macro_rules! inspect {
     ($class:ident, $type:ty, |$request:pat_param $(, $namespace:ident)?| $requirement:expr) => {
-        (Class::$class, Needs::Inspected(|| R::USER, |message, _header| {
+        (Class::$class, Needs::Inspected(|| R::USER, |message, _namespace| {
             let decoded = <$type>::decode(message)?;
             let details = if Class::$class == Class::Change { fields(&decoded) } else { String::new() };
             let $request = decoded;
-            $(let $namespace = Namespace(_header);)?
+            $(let $namespace = _namespace;)?
             Ok(($requirement, details))
         }))
     };
 }
 
-/// The namespace header, which applies to the topics and groups that have no namespace of their own.
+/// How the handler finds the namespaces in a request of a producer or consumer.
 #[derive(Clone, Copy)]
-struct Namespace<'a>(&'a str);
+pub(super) enum Namespace<'a> {
+    /// The header applies to the topics and groups that have no namespace of their own.
+    Header(&'a str),
+    Ignored,
+}
 
 impl<'a> Namespace<'a> {
     fn or(self, own: &'a str) -> &'a str {
-        if own.is_empty() { self.0 } else { own }
+        match self {
+            Self::Header(header) if own.is_empty() => header,
+            Self::Header(_) => own,
+            Self::Ignored => "",
+        }
     }
 
     fn topic(self, requirement: R, topic: Option<&v2::Resource>, actions: A) -> R {
@@ -176,9 +184,9 @@ fn messaging(method: &str) -> Option<(Class, Needs)> {
     })
 }
 
-/// Returns the requirement of the settings on a telemetry stream, whose namespace header has been applied to them.
+/// Returns the requirement of the settings on a telemetry stream, which already have the namespaces that apply.
 pub fn settings(settings: &v2::Settings) -> R {
-    let namespace = Namespace("");
+    let namespace = Namespace::Header("");
     match &settings.pub_sub {
         Some(PubSub::Publishing(publishing)) => namespace.publish(publishing.topics.iter().map(Some)),
         Some(PubSub::Subscription(v2::Subscription { group, subscriptions, .. })) => {
@@ -403,7 +411,7 @@ mod tests {
         let inspect = |method: &str, request: Vec<u8>| {
             let path = format!("/apache.rocketmq.v2.MessagingService/{method}");
             let Needs::Inspected(_, inspect) = of(&path).needs else { panic!("{method} is not inspected") };
-            inspect(request.into(), "header").expect("well-formed").0
+            inspect(request.into(), Namespace::Header("header")).expect("well-formed").0
         };
         let messages = [resource("", "a"), resource("", "a"), resource("own", "b")];
         let messages =

@@ -79,7 +79,10 @@ pub(crate) fn routes(
         .add_service(sharing.clone())
         .add_service(backup)
         .add_service(members);
-    let guarded = |routes| GuardedRoutes::new(routes, Arc::clone(&admin.broker.guard), REQUEST_BYTES_MAX);
+    let guarded = |routes| {
+        GuardedRoutes::new(routes, Arc::clone(&admin.broker.guard), REQUEST_BYTES_MAX)
+            .ignore_namespaces(admin.broker.config.ignore_namespaces)
+    };
     (guarded(Routes::new(messaging).add_service(sharing)), guarded(api))
 }
 

@@ -92,7 +92,11 @@ impl Ports {
                     local.named(&name).map_or_else(|| Arc::clone(&configured), |group| group.settings());
                 let port =
                     MemberPort { address: address.clone()?, auto_create_topics: settings.creates_topics() };
-                Some(PublishedPort { port, auto_create_queues: Some(settings.default_topic_queues) })
+                Some(PublishedPort {
+                    port,
+                    auto_create_queues: Some(settings.default_topic_queues),
+                    ignore_namespaces: configured.ignore_namespaces,
+                })
             };
             let member = (group.name.clone(), config.node.clone());
             let run =

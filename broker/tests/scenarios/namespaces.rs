@@ -1,10 +1,17 @@
-//! A topic or group is identified by namespace and name. Equal names in different namespaces are unrelated.
+//! A topic or group is identified by namespace and name. Equal names in different namespaces are unrelated,
+//! unless the broker ignores namespaces.
 
+use mq_broker::{Broker, BrokerConfig};
 use mq_protocol::cluster::PutSubscriptionGroupRequest;
 use mq_protocol::v2;
 use mq_protocol::v2::pull_message_response::Content;
+use mq_runtime::shutdown::Shutdown;
 
-use crate::support::{Client, OK, admin, code, handle, message, put_group, put_topic, receive};
+use crate::remoting::support::{bodies, connect, ok, pull, send};
+use crate::support::{
+    Client, Cluster, OK, admin, code, deps, handle, message, put_group, put_topic, receive, wait_for_leader,
+    wait_until,
+};
 
 fn in_namespace(namespace: &str, name: &str) -> Option<v2::Resource> {
     Some(v2::Resource { resource_namespace: namespace.into(), name: name.into() })
@@ -126,4 +133,42 @@ async fn another_groups_retry_topic_is_rejected_by_pull_and_offset_requests() {
         assert_eq!([code(&got.status), code(&put.status), status.code], [expected; 3], "{topic}");
     }
     crate::support::stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_ignore_namespaces_both_protocols_share_topics_and_groups() {
+    let mut cluster = Cluster::plan(1, 1).await;
+    cluster.start_name_servers(1).await;
+    let mut settings = BrokerConfig::from(cluster.configs[0].clone());
+    (settings.ignore_namespaces, settings.auto_create_topics) = (true, true);
+    cluster
+        .brokers
+        .push(Broker::start_from(settings, deps(), Shutdown::new(), |_| {}).await.expect("starts"));
+    wait_for_leader(&cluster.brokers).await;
+    let config = &cluster.configs[0];
+    put_group(config, "g").await;
+    let mut remoting = connect(config).await;
+    ok(&mut remoting, send("t", 0, "remoting", &[]).with("ns", "uat").with("nsd", true)).await;
+
+    // Responses name the topic as the client does.
+    let (client, topic) = (Client::for_node(config).with("x-mq-namespace", "uat"), in_namespace("uat", "t"));
+    for address in [&config.client_listen, &cluster.name_configs[0].api_listen] {
+        wait_until("the route is found in the namespace", async || {
+            let query = client.request(v2::QueryRouteRequest { topic: topic.clone(), endpoints: None });
+            let route = Client::new(address).stub.query_route(query).await.expect("a response").into_inner();
+            route.message_queues.first().is_some_and(|queue| queue.topic == topic)
+        })
+        .await;
+    }
+    let mut request = receive("g", "t", 2_000);
+    request.group = in_namespace("uat", "g");
+    request.message_queue = Some(v2::MessageQueue { topic: topic.clone(), id: -1, ..Default::default() });
+    let (_, messages) = client.receive(request).await;
+    assert_eq!((&messages[0].body[..], &messages[0].topic), (&b"remoting"[..], &topic));
+    assert_eq!(ack_in(&client, "uat", &messages[0]).await, OK);
+    assert_eq!(committed_offset(&client, "other", 0).await, (OK, 1));
+
+    client.store(v2::Message { topic: in_namespace("uat", "back"), ..message("back", "gRPC") }).await;
+    assert_eq!(bodies(&ok(&mut remoting, pull("g", "back", 0, 0, 0)).await), ["gRPC"]);
+    cluster.stop().await;
 }

@@ -44,6 +44,11 @@ impl From<NameError> for Rejection {
     }
 }
 
+/// Returns whether the brokers have the setting `ignore_namespaces`, which they publish with their remoting ports.
+pub(super) fn ignores_namespaces(node: &Node) -> bool {
+    Snapshot { cluster: &node.cluster, tables: &node.state.read() }.ignores_namespaces()
+}
+
 /// Never yields `TOPIC_NOT_EXIST`, so clients keep their routes.
 fn rejection(result: AdminResult) -> Rejection {
     let invalid = (40_000..42_900).contains(&result.code);

@@ -20,6 +20,10 @@ pub(crate) struct RouteApi {
     pub node: Arc<Node>,
 }
 
+/// A request extension: whether the brokers ignore the namespaces of clients.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct IgnoreNamespaces(pub bool);
+
 type SingleResponse<T> = tokio_stream::Once<Result<T, Status>>;
 
 fn single_response<T>(response: T) -> Response<SingleResponse<T>> {
@@ -47,11 +51,13 @@ impl RouteApi {
             Some(namespace) => v2::Resource { resource_namespace: namespace.into_owned(), ..topic.clone() },
             None => topic.clone(),
         };
-        names::namespace(&topic.resource_namespace)?;
+        let is_ignored = request.extensions().get() == Some(&IgnoreNamespaces(true));
+        let namespace = if is_ignored { "" } else { topic.resource_namespace.as_str() };
+        names::namespace(namespace)?;
         names::topic(&topic.name)?;
         self.node.check_fresh()?;
-        let route = self.node.state.read().table.route(&topic.resource_namespace, &topic.name);
-        let unknown = || NameError::UnknownTopic(resource(&topic.resource_namespace, &topic.name));
+        let route = self.node.state.read().table.route(namespace, &topic.name);
+        let unknown = || NameError::UnknownTopic(resource(namespace, &topic.name));
         let mut groups = route.ok_or_else(unknown)?.groups;
         let placement = placement(&groups);
         adapt_to_clients(&mut groups, &placement);

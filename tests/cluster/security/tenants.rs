@@ -1,6 +1,7 @@
 //! A user with all rights on the topic and group `own` must not reach the topic `secret` or the group `others`.
 
 use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
 
 use mq_protocol::cluster::FindMessagesRequest;
 use mq_protocol::cluster::find_messages_request::By;
@@ -10,7 +11,7 @@ use mq_protocol::v2::{MessageType, TransactionResolution};
 use mq_protocol::{headers, v2};
 use mq_remoting::request::*;
 use mq_remoting::{Client, Frame};
-use mq_tests::{Cluster, CommandExt};
+use mq_tests::{Cluster, CommandExt, TIMEOUT};
 
 use super::requests::*;
 use super::wire::{Connection, Reply, Request, Transport, User, Verdict};
@@ -54,6 +55,35 @@ pub async fn check(cluster: &Cluster) {
             .call(Some(&User::named("tenant")), &query.clone().with(headers::NAMESPACE, "mine"))
             .await;
         assert_eq!(reply.verdict, Verdict::Failed, "{node} returned a route from another namespace");
+    }
+}
+
+/// Rights in a namespace must not reach the topic that an ignored namespace leaves.
+pub async fn check_ignored_namespaces(cluster: &Cluster) {
+    create(cluster, &["own", "secret"], &["own"]);
+    apply(cluster, new_user("tenant", "All Topic:own, All Group:own, All Topic:mine%*, All Group:mine%*"))
+        .await;
+    let route = |topic: &str| {
+        let topic = message!(v2::Resource { resource_namespace: "mine", name: topic });
+        messaging("QueryRoute", message!(v2::QueryRouteRequest { topic: topic }))
+    };
+    let verdict = async |node: &str, request: Request| {
+        let mut connection = Connection::new(&Transport::tls(cluster), &cluster.address(node, "api"));
+        connection.call(Some(&User::named("tenant")), &request.with(headers::NAMESPACE, "mine")).await.verdict
+    };
+    for (topic, expected) in [("own", Verdict::Succeeded), ("secret", Verdict::Forbidden)] {
+        for request in
+            [route(topic), send_normal(topic), producer_settings(&[topic]), receive("own", topic, 1)]
+        {
+            let name = request.name();
+            assert_eq!(verdict("b1", request).await, expected, "{name} for {topic}");
+        }
+        // A name server learns the setting from the brokers.
+        let deadline = Instant::now() + TIMEOUT;
+        while verdict("n1", route(topic)).await != expected {
+            assert!(Instant::now() < deadline, "a route query for {topic} is not {expected:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     }
 }
 

@@ -7,17 +7,16 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response};
 
 use super::language::Language;
-use super::namespace::Namespaced;
+use super::namespace::{Namespaced, Namespaces};
 use crate::frontend::context;
-use crate::model::{ClientInfo, ErrorCode, InvalidRequest, RequestContext, Result};
+use crate::model::{ClientInfo, ErrorCode, InvalidRequest, RequestContext, Resource, Result, resource};
 use crate::service::metrics::Metrics;
 use crate::service::validate;
 
 pub(super) struct Call {
     pub cx: RequestContext,
     pub language: Language,
-    /// The namespace of topics and groups that name none.
-    pub namespace: String,
+    pub namespaces: Namespaces,
     invalid_headers: Option<InvalidRequest>,
     response_headers: MetadataMap,
     /// The overall code of the response.
@@ -26,7 +25,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn new<T: Namespaced>(request: Request<T>) -> (Self, T) {
+    pub(super) fn new<T: Namespaced>(request: Request<T>, ignore_namespaces: bool) -> (Self, T) {
         let (cx, mut invalid_headers) = match context::parse(&request) {
             Ok(cx) => {
                 let error = validate::context(&cx).err();
@@ -34,16 +33,25 @@ impl Call {
             }
             Err(error) => (RequestContext::new(ClientInfo::default(), None), Some(error)),
         };
-        let namespace = namespace(request.metadata()).unwrap_or_else(|error| {
-            invalid_headers.get_or_insert(error);
-            String::new()
-        });
+        let mut namespaces = match ignore_namespaces {
+            true => Namespaces::Ignored(String::new()),
+            false => Namespaces::Header(namespace(request.metadata()).unwrap_or_else(|error| {
+                invalid_headers.get_or_insert(error);
+                String::new()
+            })),
+        };
         let (language, mut body) = (Language::detect(&cx.client), request.into_inner());
-        if !namespace.is_empty() {
-            body.default_namespace(&namespace);
-        }
+        namespaces.apply(&mut body);
         let (response_headers, started) = (MetadataMap::new(), Instant::now());
-        (Self { cx, language, namespace, invalid_headers, response_headers, code: 0, started }, body)
+        (Self { cx, language, namespaces, invalid_headers, response_headers, code: 0, started }, body)
+    }
+
+    /// Returns the request's topic under the name that the client has for it.
+    pub(super) fn as_requested(&self, topic: &Resource) -> Resource {
+        match &self.namespaces {
+            Namespaces::Header(_) => topic.clone(),
+            Namespaces::Ignored(namespace) => resource(namespace, &topic.name),
+        }
     }
 
     /// Sets a response header, unless the value is not ASCII.
@@ -120,7 +128,7 @@ mod tests {
 
     /// Returns the code and the reason header of a batch.
     fn batch(entries: &[Result<(), BrokerError>]) -> (i32, Option<String>) {
-        let (mut call, ()) = Call::new(Request::new(()));
+        let (mut call, ()) = Call::new(Request::new(()), false);
         let (status, _) =
             call.batch_status(&Ok(entries.iter().map(|entry| entry.clone().map_err(Error::from)).collect()));
         (status.code, context::header(&call.response_headers, headers::REASON).map(str::to_owned))

@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::call::Call;
 use self::language::Language;
+use self::namespace::Namespaced;
 use super::pending::PendingResponses;
 use crate::model::{self, ErrorCode, InvalidRequest, Result};
 use crate::service::wire::convert::{decode_resource, signed};
@@ -47,6 +48,10 @@ impl From<Arc<BrokerService>> for GrpcFrontend {
 }
 
 impl GrpcFrontend {
+    fn call<T: Namespaced>(&self, request: Request<T>) -> (Call, T) {
+        Call::new(request, self.service.config.ignore_namespaces)
+    }
+
     /// Builds a unary response from its status and its value, which is the default after a failure.
     fn reply<T: Default, R>(
         &self,
@@ -100,13 +105,13 @@ impl MessagingService for GrpcFrontend {
     type TelemetryStream = telemetry::Outgoing;
 
     async fn query_route(&self, request: Request<v2::QueryRouteRequest>) -> Reply<v2::QueryRouteResponse> {
-        let (mut call, request) = Call::new(request);
+        let (mut call, request) = self.call(request);
         let topic = decode_resource(request.topic);
         let routes =
             call.run(self.service.route(&call.cx, model::RouteRequest { topic: topic.clone() })).await;
         let result = routes.map(|routes| {
             route::set_placement(&mut call, &routes);
-            self.queues(&call, topic, &routes, request.endpoints.as_ref())
+            self.queues(&call, &topic, &routes, request.endpoints.as_ref())
         });
         self.reply(call, "QueryRoute", result, |status, message_queues| v2::QueryRouteResponse {
             status,
@@ -118,13 +123,13 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::QueryAssignmentRequest>,
     ) -> Reply<v2::QueryAssignmentResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let result = call.run(async {
             let (topic, group) = (decode_resource(request.topic), decode_resource(request.group));
             validate::topic(&topic)?;
             validate::group(&group)?;
             let routes = self.service.route(&call.cx, model::RouteRequest { topic: topic.clone() }).await?;
-            let queues = self.queues(&call, topic.clone(), &routes, request.endpoints.as_ref());
+            let queues = self.queues(&call, &topic, &routes, request.endpoints.as_ref());
             let ordered = self.service.is_ordered(&group, &routes).await?;
             route::assignments(queues, ordered, topic.name)
         });
@@ -136,7 +141,7 @@ impl MessagingService for GrpcFrontend {
     }
 
     async fn heartbeat(&self, request: Request<v2::HeartbeatRequest>) -> Reply<v2::HeartbeatResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let group = decode_resource(request.group);
         let request = model::HeartbeatRequest { client_type: request.client_type, group };
         let result = call.run(self.service.heartbeat(&call.cx, request)).await;
@@ -147,7 +152,7 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::NotifyClientTerminationRequest>,
     ) -> Reply<v2::NotifyClientTerminationResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let request = model::TerminateRequest { group: decode_resource(request.group) };
         let result = call.run(self.service.terminate(&call.cx, request)).await;
         self.reply(call, "NotifyClientTermination", result, |status, ()| {
@@ -163,7 +168,7 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::RecallMessageRequest>,
     ) -> Reply<v2::RecallMessageResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let request = model::RecallRequest {
             topic: decode_resource(request.topic),
             recall_handle: request.recall_handle,
@@ -179,7 +184,7 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::EndTransactionRequest>,
     ) -> Reply<v2::EndTransactionResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let request = decode::end_transaction(request);
         let result = call.run(async { self.service.end_transaction(&call.cx, request?).await }).await;
         self.reply(call, "EndTransaction", result, |status, ()| v2::EndTransactionResponse { status })
@@ -197,7 +202,7 @@ impl MessagingService for GrpcFrontend {
     }
 
     async fn ack_message(&self, request: Request<v2::AckMessageRequest>) -> Reply<v2::AckMessageResponse> {
-        let (mut call, request) = Call::new(request);
+        let (mut call, request) = self.call(request);
         let results = call.run(self.ack(&call, &request)).await;
         let (status, statuses) = call.batch_status(&results);
         let error = self.ack_error(&call, &status);
@@ -217,7 +222,7 @@ impl MessagingService for GrpcFrontend {
         request: Request<v2::ChangeInvisibleDurationRequest>,
     ) -> Reply<v2::ChangeInvisibleDurationResponse> {
         let headers = request.metadata().clone();
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let old_handle = request.receipt_handle.clone();
         let request = decode::change_invisible(request, &headers, call.language);
         let result =
@@ -232,7 +237,7 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
     ) -> Reply<v2::ForwardMessageToDeadLetterQueueResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let request = decode::no_lite_topic(request.lite_topic()).map(|()| model::DeadLetterRequest {
             group: decode_resource(request.group),
             topic: decode_resource(request.topic),
@@ -247,7 +252,7 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::UpdateOffsetRequest>,
     ) -> Reply<v2::UpdateOffsetResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let result = call
             .run(async { self.service.commit_offset(&call.cx, decode::commit_offset(request)?).await })
             .await;
@@ -255,7 +260,7 @@ impl MessagingService for GrpcFrontend {
     }
 
     async fn get_offset(&self, request: Request<v2::GetOffsetRequest>) -> Reply<v2::GetOffsetResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let group = decode_resource(request.group);
         let request =
             decode::queue(request.message_queue).map(|queue| model::GetOffsetRequest { group, queue });
@@ -264,7 +269,7 @@ impl MessagingService for GrpcFrontend {
     }
 
     async fn query_offset(&self, request: Request<v2::QueryOffsetRequest>) -> Reply<v2::QueryOffsetResponse> {
-        let (call, request) = Call::new(request);
+        let (call, request) = self.call(request);
         let request = decode::search_offset(request);
         let result =
             call.run(async { self.service.search_offset(&call.cx, request?).await.map(signed) }).await;
@@ -282,7 +287,7 @@ impl MessagingService for GrpcFrontend {
         &self,
         request: Request<v2::SyncLiteSubscriptionRequest>,
     ) -> Reply<v2::SyncLiteSubscriptionResponse> {
-        let ((call, _), rpc) = (Call::new(request), "SyncLiteSubscription");
+        let ((call, _), rpc) = (self.call(request), "SyncLiteSubscription");
         let result = call.run(async { Err(InvalidRequest::NotOffered(rpc.to_owned()).into()) }).await;
         self.reply(call, rpc, result, |status, ()| v2::SyncLiteSubscriptionResponse { status })
     }

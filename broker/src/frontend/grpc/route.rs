@@ -14,11 +14,11 @@ impl GrpcFrontend {
     pub(super) fn queues(
         &self,
         call: &Call,
-        topic: Resource,
+        topic: &Resource,
         routes: &[Route],
         access_point: Option<&v2::Endpoints>,
     ) -> Vec<v2::MessageQueue> {
-        let (topic, this_node) = (encode_resource(topic), &self.service.client_address);
+        let (topic, this_node) = (encode_resource(call.as_requested(topic)), &self.service.client_address);
         let queues = |route| {
             route_queues(&topic, route, address::for_client(call.language, access_point, route, this_node))
         };
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn placement_is_a_header_unless_it_is_empty() {
         let header = |placement: &[&str]| {
-            let (mut call, ()) = Call::new(tonic::Request::new(()));
+            let (mut call, ()) = Call::new(tonic::Request::new(()), false);
             let placement = placement.iter().map(|name| (*name).to_owned()).collect();
             set_placement(&mut call, &[Route::default(), Route { placement, ..Route::default() }]);
             let response = call.finish(&Metrics::new(&Config::default()), "QueryRoute", ());

@@ -5,7 +5,6 @@ use mq_protocol::{headers, v2};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
-use super::call::Call;
 use super::{GrpcFrontend, Reply, decode};
 use crate::model::{RequestContext, Result, SendResult};
 use crate::service::validate::MESSAGES_MAX;
@@ -17,7 +16,7 @@ impl GrpcFrontend {
         request: Request<v2::SendMessageRequest>,
     ) -> Reply<v2::SendMessageResponse> {
         let metadata = request.metadata().clone();
-        let (mut call, v2::SendMessageRequest { messages }) = Call::new(request);
+        let (mut call, v2::SendMessageRequest { messages }) = self.call(request);
         let ids: Vec<_> = messages
             .iter()
             .map(|message| Some(message.system_properties.as_ref()?.message_id.clone()))

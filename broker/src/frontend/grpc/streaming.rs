@@ -21,7 +21,7 @@ impl GrpcFrontend {
         &self,
         request: Request<v2::ReceiveMessageRequest>,
     ) -> Items<v2::ReceiveMessageResponse> {
-        let (mut call, request) = Call::new(request);
+        let (mut call, request) = self.call(request);
         // Only the node that holds the client's connection can see whether the response is written.
         let tracked = request.auto_renew && call.cx.forwarded_by().is_none();
         let (mut handles, mut codecs) = (Vec::new(), Vec::new());
@@ -35,7 +35,7 @@ impl GrpcFrontend {
                 deliveries.iter().filter(|_| tracked).map(|delivery| delivery.receipt_handle.clone()),
             );
             codecs = inflate::codecs(&deliveries, &call.cx.client);
-            encode_messages(&topic, deliveries, &call.cx.client)
+            encode_messages(&call.as_requested(&topic), deliveries, &call.cx.client)
         });
         let result = result.await;
         let (service, connection) = (Arc::clone(&self.service), call.cx.client.connection.clone());
@@ -76,7 +76,7 @@ impl GrpcFrontend {
         request: Request<v2::PullMessageRequest>,
     ) -> Items<v2::PullMessageResponse> {
         use v2::pull_message_response::Content;
-        let (mut call, request) = Call::new(request);
+        let (mut call, request) = self.call(request);
         let (mut next_offset, mut codecs) = (None, Vec::new());
         let mut holder = Holder::default();
         let result = call.run(async {
@@ -93,7 +93,7 @@ impl GrpcFrontend {
                 self.service.authorize_record(&call.cx, &topic.name, &message.record)?;
             }
             codecs = inflate::codecs(&pulled.messages, &call.cx.client);
-            let messages = encode_messages(&topic, pulled.messages, &call.cx.client)?;
+            let messages = encode_messages(&call.as_requested(&topic), pulled.messages, &call.cx.client)?;
             next_offset = Some(pulled.next_offset);
             Ok(messages)
         });
@@ -152,7 +152,7 @@ mod tests {
 
     fn contents(code: ErrorCode) -> Vec<Content> {
         let items =
-            receive_items(&mut Call::new(Request::new(())).0, Err(Error::new(code, String::new())), 1);
+            receive_items(&mut Call::new(Request::new(()), false).0, Err(Error::new(code, String::new())), 1);
         items.into_iter().filter_map(|item| item.content).collect()
     }
 

@@ -15,7 +15,6 @@ use tonic::{Request, Streaming};
 
 use super::call::Call;
 use super::language::Language;
-use super::namespace::Namespaced as _;
 use super::{GrpcFrontend, address, decode};
 use crate::frontend::context;
 use crate::model::{
@@ -50,7 +49,7 @@ impl GrpcFrontend {
     ) -> tonic::Result<Outgoing> {
         context::parse(&request).map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
         let caller = request.extensions().get().cloned().unwrap_or_else(|| Caller::anonymous(None));
-        let (mut call, incoming) = Call::new(request);
+        let (mut call, incoming) = self.call(request);
         let (out, stream) = mpsc::channel(QUEUE_MAX);
         if let error @ Err(_) = call.check_headers() {
             let status = Some(call.status(&error));
@@ -148,7 +147,7 @@ impl Session {
     }
 
     async fn update(&mut self, mut settings: v2::Settings) -> bool {
-        settings.pub_sub.default_namespace(&self.call.namespace);
+        self.call.namespaces.apply(&mut settings.pub_sub);
         self.requirement = mq_auth::grpc::settings(&settings);
         let published = match self.announce(&settings) {
             Ok(published) => published,
