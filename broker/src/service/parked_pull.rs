@@ -9,8 +9,10 @@ use mq_store::{QueueId, Term};
 use super::BrokerService;
 use super::remoting_pull::GroupQueue;
 use super::settle::subscription;
+use crate::group::OpenState;
 use crate::group::consume::{Admission, ConsumeService, QueueWatch};
 use crate::model::RequestContext;
+use crate::state::StateView;
 
 /// The part of a pull that an execution covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +29,7 @@ pub(crate) enum Phase {
 pub(crate) struct ParkedPull<'a> {
     service: &'a BrokerService,
     consumer: &'a ConsumeService,
+    view: &'a StateView,
     watch: QueueWatch,
     /// The longest wait that the broker group allows.
     pub poll_max: Duration,
@@ -41,10 +44,10 @@ impl BrokerService {
         offset: u64,
     ) -> Option<ParkedPull<'_>> {
         let broker = self.cluster.groups.serving_named(broker_group)?;
-        let consumer = &*broker.open().ok()?.consumer;
+        let OpenState { view, consumer } = broker.open().ok()?;
         let watch = consumer.watch_end(source.name(), offset)?;
         let poll_max = Duration::from_millis(broker.settings().limits.poll_ms_max);
-        Some(ParkedPull { service: self, consumer, watch, poll_max })
+        Some(ParkedPull { service: self, consumer, view, watch, poll_max })
     }
 }
 
@@ -59,9 +62,13 @@ impl ParkedPull<'_> {
         self.consumer.queue_id(source.name()).is_ok_and(|queue| queue == self.watch.queue)
     }
 
-    /// Keeps the group in pull mode, if the pull's execution has found or put it there.
-    pub(crate) fn keep_admission(&self, GroupQueue { group, topic, .. }: &GroupQueue) -> Option<Admission> {
-        self.consumer.keep_pulling(subscription(group, topic))
+    /// Keeps the group in pull mode, if the pull's execution has found or put it there. A broadcasting consumer must not
+    /// prolong the mode of its clustering predecessors.
+    pub(crate) fn keep_admission(&self, source: &GroupQueue, client_id: &str) -> Option<Admission> {
+        if source.member(self.view, client_id, 0).is_some_and(|member| member.registration.broadcasting) {
+            return None;
+        }
+        self.consumer.keep_pulling(subscription(&source.group, &source.topic))
     }
 
     /// Returns how to continue the pull, or `None` if nothing has happened until `until`.

@@ -46,7 +46,7 @@ pub(super) async fn serve<C: ?Sized, E>(
         }
         match Slot::take(call) {
             slot @ Slot::Missing(_) => return Ok(slot.finish(response)),
-            slot => (slot, parked.keep_admission(&source)),
+            slot => (slot, parked.keep_admission(&source, &call.cx.client.id)),
         }
     };
     drop(source);

@@ -375,6 +375,17 @@ impl Clients {
         known.consumers(&known.by_group, group).any(|(_, client)| client.protocol == "gRPC")
     }
 
+    /// Like [`Self::has_grpc_consumers`], for those that subscribe to a topic or whose topics are not all known.
+    pub(crate) fn has_grpc_consumer_of(&self, group: &str, topic: &str) -> bool {
+        let may_read = |Client { topics, omitted_topics, .. }: &Client| {
+            *omitted_topics > 0 || topics.is_empty() || topics.iter().any(|used| used.topic == topic)
+        };
+        let known = self.known.lock();
+        known
+            .consumers(&known.by_group, group)
+            .any(|(_, client)| client.protocol == "gRPC" && may_read(client))
+    }
+
     /// Returns the consumer groups that have a gRPC consumer of a topic.
     pub(crate) fn grpc_groups_of(&self, topic: &str) -> BTreeSet<String> {
         let known = self.known.lock();

@@ -2,6 +2,8 @@
 //!
 //! The results equal those of the clients' own strategies, so both kinds of client can share a group.
 
+use std::ops::Range;
+
 use mq_protocol::cluster::RequestModeCommand;
 use mq_protocol::topic_type::takes_fifo;
 use mq_protocol::{command, feature_level};
@@ -24,11 +26,16 @@ pub(crate) enum Strategy {
     RoundRobin,
 }
 
+/// Returns a member's queues under [`Strategy::Ranges`], which is the default of the clients.
+pub(super) fn range_of(member: usize, members: usize, queues: usize) -> Range<usize> {
+    let start = |member: usize| member * (queues / members) + member.min(queues % members);
+    start(member)..start(member + 1)
+}
+
 impl Strategy {
     fn assigns(self, queue: usize, queues: usize, member: usize, members: usize) -> bool {
-        let start = |member: usize| member * (queues / members) + member.min(queues % members);
         match self {
-            Self::Ranges => (start(member)..start(member + 1)).contains(&queue),
+            Self::Ranges => range_of(member, members, queues).contains(&queue),
             Self::RoundRobin => queue % members == member,
         }
     }

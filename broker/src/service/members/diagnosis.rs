@@ -1,4 +1,4 @@
-//! Checks the consumers of a group: which topics they have dropped, and which well-known mistakes they make.
+//! Checks the consumers of a group: which topics they have dropped or cannot reach, and which well-known mistakes they make.
 //!
 //! The log, the metrics, the admin tools and the console all report these results.
 
@@ -7,12 +7,16 @@ use std::sync::Arc;
 
 use mq_protocol::cluster::{ConsumerProblem, ConsumerSubscription};
 use mq_protocol::names::{RETRY_PREFIX, quote, resource_key};
+use mq_protocol::placement::writable_queues;
+use mq_protocol::plan::is_derived;
+use mq_store::QueueId;
 
-use crate::group::OpenState;
+use super::assignment::range_of;
 use crate::group::consume::Subscription;
-use crate::model::resource;
+use crate::group::{BrokerGroup, OpenState};
+use crate::model::{Route, resource};
 use crate::service::BrokerService;
-use crate::state::{Member, StateView, SubscriptionGroup, Topic};
+use crate::state::{Member, READ, StateView, SubscriptionGroup, Topic, WRITE};
 
 /// The one kind of problem that delays no message.
 pub(super) const IDLE_CONSUMERS: &str = "idle_consumers";
@@ -20,6 +24,8 @@ pub(super) const IDLE_CONSUMERS: &str = "idle_consumers";
 pub(super) const WAITS_FOR_BROKER_GROUP: &str = "waits_for_broker_group";
 /// Maximum number of problems of one kind in a group.
 const PER_KIND_MAX: usize = 8;
+/// Maximum number of clients that a description names.
+const NAMED_MAX: usize = 8;
 /// A connection without a request for this long may be a leftover. Clients send a heartbeat every 30 s.
 const ACTIVE_MS: u64 = 35_000;
 
@@ -47,27 +53,27 @@ impl<'a> Diagnosis<'a> {
         self.views(own).filter_map(of).find(|members| !members.is_empty()).unwrap_or_default()
     }
 
-    /// Returns whether a group is running without a topic that it has subscribed to. Its messages are then no lag.
+    /// Returns whether a running group is not going to advance its offsets in a topic, because its members have stopped
+    /// subscribing to it or all broadcast. The messages are then no lag.
     ///
     /// The members are replicated, so a failover changes nothing. gRPC consumers are not, and a leader cannot tell one
     /// that has dropped a topic from one that is stuck in it.
     pub(crate) fn has_dropped(&self, view: &StateView, group: &SubscriptionGroup, topic: &Topic) -> bool {
-        let may_read = |member: &Arc<Member>| {
-            // A pull consumer need not subscribe.
-            member.registration.subscriptions.is_empty()
-                || member.registration.has_forbidden
-                || member.subscription(&topic.name).is_some()
-        };
+        let members = self.members(view, group);
+        !members.is_empty()
+            && !members.iter().any(|member| member.registration.has_forbidden && !broadcasts(member))
+            && !members.iter().any(|member| may_commit(member, topic))
+            && (members.iter().all(|member| broadcasts(member)) || self.is_subscribed(view, group, topic))
+            && !self.is_reading(group, topic)
+            && !self.service.clients.has_grpc_consumers(&resource_key(&group.namespace, &group.name))
+    }
+
+    fn is_subscribed(&self, view: &StateView, group: &SubscriptionGroup, topic: &Topic) -> bool {
         let subscription = |view: &StateView| {
             let group = view.group(&group.namespace, &group.name)?;
             view.subscription(&group, &*view.topic(&topic.namespace, &topic.name)?)
         };
-        let members = self.members(view, group);
-        !members.is_empty()
-            && !members.iter().any(may_read)
-            && self.views(view).find_map(subscription).is_some_and(|state| !state.ended)
-            && !self.is_reading(group, topic)
-            && !self.service.clients.has_grpc_consumers(&resource_key(&group.namespace, &group.name))
+        self.views(view).find_map(subscription).is_some_and(|state| !state.ended)
     }
 
     /// Returns whether a client reads the topic without announcing it, as a pull consumer or RocketMQ's proxy may.
@@ -82,21 +88,77 @@ impl<'a> Diagnosis<'a> {
         open.any(|open| open.consumer.is_in_use(names))
     }
 
-    /// Describes a topic for which [`Self::has_dropped`] holds.
-    pub(crate) fn dropped(topic: &Topic) -> ConsumerProblem {
+    /// Describes a topic for which [`Self::has_dropped`] holds, unless no subscription protects its messages.
+    pub(crate) fn dropped(
+        &self,
+        view: &StateView,
+        group: &SubscriptionGroup,
+        topic: &Topic,
+    ) -> Option<ConsumerProblem> {
+        self.is_subscribed(view, group, topic).then_some(())?;
+        let cause = match self.members(view, group).iter().all(|member| broadcasts(member)) {
+            true => "All running consumers broadcast and keep no offsets in",
+            false => "No running consumer subscribes to",
+        };
         let description = format!(
-            "No running consumer subscribes to {}, so its messages are not counted as lag. They are still protected \
-             from disk cleaning; `mqadmin group unsubscribe` ends that.",
+            "{cause} {}, so its messages are not counted as lag. They are still protected from disk cleaning; \
+             `mqadmin group unsubscribe` ends that.",
             topic.name
         );
-        ConsumerProblem { kind: "dropped_topic".to_owned(), topic: topic.name.clone(), description }
+        Some(ConsumerProblem { kind: "dropped_topic".to_owned(), topic: topic.name.clone(), description })
+    }
+
+    /// Returns why a group's lag in a broker group's copy of a topic is not going to fall, if that is known. It is no problem
+    /// that a group has stopped.
+    pub(crate) fn unreachable(
+        &self,
+        (broker, view): (&BrokerGroup, &StateView),
+        group: &SubscriptionGroup,
+        topic: &Topic,
+    ) -> Option<ConsumerProblem> {
+        let cause = if topic.permission & broker.permission() & READ == 0 {
+            format!("the topic or broker group {} lacks the read permission. Restore it", broker.name)
+        } else if !group.consume_enabled {
+            format!("consumption is disabled for the group in broker group {}. Enable it", broker.name)
+        } else if self.service.config.ignore_namespaces && !topic.namespace.is_empty() {
+            "it is in a namespace, and `ignore_namespaces` is set. Consume it without that setting".to_owned()
+        } else {
+            self.missing_reader(view, group, topic)?.to_owned()
+        };
+        let description = format!("No consumer can reach the lag in {}: {cause}.", topic.name);
+        Some(ConsumerProblem { kind: "unreachable_lag".to_owned(), topic: topic.name.clone(), description })
+    }
+
+    /// Returns why none of a group's running consumers reads a topic, with the remedy.
+    fn missing_reader(
+        &self,
+        view: &StateView,
+        group: &SubscriptionGroup,
+        topic: &Topic,
+    ) -> Option<&'static str> {
+        let (members, clients) = (self.members(view, group), &self.service.clients);
+        let key = resource_key(&group.namespace, &group.name);
+        if members.iter().any(|member| may_commit(member, topic))
+            || clients.has_grpc_consumer_of(&key, &resource_key(&topic.namespace, &topic.name))
+            || self.is_reading(group, topic)
+        {
+            None
+        } else if members.iter().any(|member| member.registration.has_forbidden) {
+            Some("none subscribes to it, and access rules forbid one of their subscriptions. Check the rules")
+        } else if !clients.has_grpc_consumers(&key) {
+            None
+        } else if topic.name.starts_with(RETRY_PREFIX) {
+            Some("gRPC consumers do not read the retries that remoting consumers have left. Run one of those")
+        } else {
+            Some("none that the leader knows subscribes to it. Start one, or run `mqadmin group unsubscribe`")
+        }
     }
 
     /// Returns the problems of a group's consumers, as the leader of a broker group sees them.
     pub(crate) fn problems(&self, open: &OpenState, group: &SubscriptionGroup) -> Vec<ConsumerProblem> {
         let members = self.members(&open.view, group);
         let (broadcasting, clustering): (Vec<&Member>, Vec<&Member>) =
-            members.iter().map(|member| &**member).partition(|member| member.registration.broadcasting);
+            members.iter().map(|member| &**member).partition(|member| broadcasts(member));
         let mut readers = Readers::new();
         for member in &clustering {
             for subscription in &member.registration.subscriptions {
@@ -112,7 +174,8 @@ impl<'a> Diagnosis<'a> {
             ("different_topics", different_topics(&clustering, &readers)),
             ("different_filters", [different_filters(&readers), grpc_filters(open, group)].concat()),
             ("duplicate_client_id", Vec::from_iter(self.duplicate_ids(group, &members))),
-            (IDLE_CONSUMERS, Vec::from_iter(self.idle_consumers(&clustering, &readers).filter(|_| !pops))),
+            ("different_namespaces", self.different_namespaces(&open.view, group, &readers)),
+            (IDLE_CONSUMERS, if pops { Vec::new() } else { self.idle_consumers(&clustering, &readers) }),
             (WAITS_FOR_BROKER_GROUP, open.consumer.handover_waits(group)),
         ];
         let problems = all.into_iter().flat_map(|(kind, findings)| {
@@ -147,19 +210,134 @@ impl<'a> Diagnosis<'a> {
         Some((String::new(), description))
     }
 
-    fn idle_consumers(&self, members: &[&Member], readers: &Readers<'_>) -> Option<Finding> {
-        if members.len() < 2 {
-            return None;
+    /// Finds the topics of a group that have never had a message, while a topic that RocketMQ would take for the same has.
+    fn different_namespaces(
+        &self,
+        view: &StateView,
+        group: &SubscriptionGroup,
+        readers: &Readers<'_>,
+    ) -> Vec<Finding> {
+        if self.service.config.ignore_namespaces {
+            return Vec::new();
         }
-        let queues = |topic: &&str| {
-            self.service.cluster.copies(&resource("", topic)).iter().map(|copy| copy.queues as usize).sum()
-        };
-        let (count, most): (usize, usize) = (members.len(), readers.keys().map(queues).max()?);
-        let description = format!(
-            "The group has {count} consumers, but none of its topics has more than {most} queues. The others are idle."
-        );
-        (1..count).contains(&most).then_some((String::new(), description))
+        let subscriptions = view.subscriptions_of(group);
+        let subscribed = subscriptions.iter().filter(|(.., state)| !state.ended);
+        let mut topics =
+            BTreeSet::from_iter(subscribed.map(|(_, topic, _)| (&*topic.namespace, &*topic.name)));
+        topics.extend(readers.keys().map(|name| ("", *name)));
+        let unused = topics.into_iter().filter(|(namespace, name)| {
+            let is_used = |view: &StateView| {
+                view.topic(namespace, name).is_some_and(|topic| has_had_messages(view, &topic))
+            };
+            let cluster = &self.service.cluster;
+            let is_remote = |copy: &Route| cluster.groups.serving_named(&copy.broker_group).is_none();
+            !is_derived(name)
+                && !self.views(view).any(is_used)
+                && !cluster.copies(&resource(namespace, name)).iter().any(is_remote)
+        });
+        let findings = unused.filter_map(|(namespace, name)| {
+            let description = self.other_namespace(view, namespace, name)?;
+            Some((name.to_owned(), description))
+        });
+        findings.take(PER_KIND_MAX).collect()
     }
+
+    /// Describes where the messages for a topic may have gone. It names no other namespace, which may be another tenant's.
+    fn other_namespace(&self, view: &StateView, namespace: &str, name: &str) -> Option<String> {
+        const REMEDY: &str = "If they are meant for this group, set `ignore_namespaces` on the brokers, or remove the \
+                              namespace from the clients.";
+        if namespace.is_empty() {
+            let is_used = |view: &StateView| {
+                view.namespaced_topics(name).iter().any(|topic| has_had_messages(view, topic))
+            };
+            return self.views(view).any(is_used).then(|| {
+                format!("{name} has never had a message, but a topic of that name in a gRPC namespace has. {REMEDY}")
+            });
+        }
+        // The routes do not tell whether a copy on other nodes has messages.
+        let may_be_used = |plain: &str| {
+            self.views(view)
+                .any(|view| view.topic("", plain).is_some_and(|topic| has_had_messages(view, &topic)))
+                || !self.service.cluster.routes.cached(&resource("", plain)).is_empty()
+        };
+        let prefixed = resource_key(namespace, name);
+        let cause = format!(
+            "{name} in the namespace {namespace} has never had a message. Remoting producers send to"
+        );
+        if may_be_used(name) {
+            Some(format!("{cause} the topic {name} outside it, whatever their `namespaceV2`. {REMEDY}"))
+        } else {
+            may_be_used(&prefixed).then(|| {
+                format!("{cause} the topic {prefixed} outside it. To get those, subscribe to that name without a namespace.")
+            })
+        }
+    }
+
+    fn idle_consumers(&self, members: &[&Member], readers: &Readers<'_>) -> Vec<Finding> {
+        if members.len() < 2 {
+            return Vec::new();
+        }
+        let (mut findings, mut most, count) = (Vec::new(), 0, members.len());
+        for topic in readers.keys() {
+            let mut copies = self.service.cluster.copies(&resource("", topic));
+            copies.retain(|copy| copy.permission & READ != 0);
+            most = most.max(copies.iter().map(|copy| copy.queues as usize).sum());
+            findings.extend(closed_shares(topic, &copies, members));
+        }
+        if (1..count).contains(&most) {
+            let description = format!(
+                "The group has {count} consumers, but none of its topics has more than {most} queues. The others are idle."
+            );
+            findings.insert(0, (String::new(), description));
+        }
+        findings
+    }
+}
+
+fn broadcasts(member: &Member) -> bool {
+    member.registration.broadcasting
+}
+
+/// Returns whether a member may advance its group's offsets in a topic. A pull consumer need not subscribe.
+fn may_commit(member: &Member, topic: &Topic) -> bool {
+    !broadcasts(member)
+        && (member.registration.subscriptions.is_empty() || member.subscription(&topic.name).is_some())
+}
+
+fn has_had_messages(view: &StateView, topic: &Topic) -> bool {
+    (0..topic.queues).any(|queue| view.queue_range(QueueId::new(topic.id, topic.incarnation, queue)).1 > 0)
+}
+
+/// Names the members whose share of a topic has no write queue, while others have one. Both lists are sorted.
+fn closed_shares(topic: &str, copies: &[Route], members: &[&Member]) -> Option<Finding> {
+    let write_queues = |copy: &Route| match copy.permission & WRITE {
+        0 => 0,
+        _ => writable_queues(copy.write_queues, copy.queues),
+    };
+    if copies.iter().all(|copy| write_queues(copy) == copy.queues) {
+        return None;
+    }
+    let open = copies.iter().flat_map(|copy| (0..copy.queues).map(move |queue| queue < write_queues(copy)));
+    let open = Vec::from_iter(open);
+    let is_idle = |number: usize| {
+        let share = &open[range_of(number, members.len(), open.len())];
+        !share.is_empty() && !share.contains(&true)
+    };
+    let idle = members.iter().enumerate().filter(|(number, _)| is_idle(*number));
+    let idle = Vec::from_iter(idle.map(|(_, member)| format!("{:?}", member.client_id)));
+    if idle.is_empty() || !open.contains(&true) {
+        return None;
+    }
+    let description = format!(
+        "With the default allocation strategy, {} of the {} consumers get only queues of {} that take no new messages: \
+         {}. Such queues leave the routes when their messages expire, and those of a drained broker group when it is \
+         retired.",
+        idle.len(),
+        members.len(),
+        quote(topic),
+        idle[..idle.len().min(NAMED_MAX)].join(", ")
+    );
+    Some((topic.to_owned(), description))
 }
 
 /// The clustering members that subscribe to each topic, without retry topics. No list is empty.

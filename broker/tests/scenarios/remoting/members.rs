@@ -17,10 +17,12 @@ use mq_remoting::{Client, Frame, request, response};
 use mq_timing::{DEADLINE, speed_bounds};
 use serde_json::{Value, json};
 
-use super::support::{connect, ok, send};
+use super::pulling::update_group;
+use super::routes::route_query;
+use super::support::{bodies, connect, ok, pull, send};
 use crate::support::{
-    Cluster, OK, admin, channel, cluster, default_waits, digests, make_leader, put_group, put_topic, stop,
-    test_permit, wait_until,
+    self, Cluster, OK, admin, channel, cluster, default_waits, digests, make_leader, message, put_group,
+    put_topic, receive, stop, test_permit, wait_until,
 };
 
 impl Cluster {
@@ -91,6 +93,26 @@ impl Cluster {
     async fn problems(&self) -> Vec<String> {
         let problems = self.progress().await.problems.into_iter();
         problems.map(|problem| format!("{} {}", problem.kind, problem.topic).trim_end().to_owned()).collect()
+    }
+
+    async fn update_topic(&self, request: PutTopicRequest) {
+        let result = admin(&self.configs[0]).put_topic(request).await.expect("a response").into_inner();
+        assert_eq!(result.code, OK, "{}", result.message);
+    }
+
+    /// Waits until the routes of both protocols have this many queues of `t`.
+    async fn wait_for_queues(&self, expected: usize) {
+        wait_until(&format!("the routes have {expected} queues"), async || {
+            let remoting = match self.name_servers.is_empty() {
+                true => self.connect(0).await.call(route_query("t")).await.expect("a response"),
+                false => self.ask(route_query("t")).await,
+            };
+            let grpc = support::Client::for_node(&self.configs[0]).route("t").await;
+            remoting.code == response::SUCCESS
+                && body(&remoting)["queueDatas"][0]["readQueueNums"] == expected
+                && grpc.message_queues.len() == expected
+        })
+        .await;
     }
 
     fn applied(&self) -> u64 {
@@ -272,6 +294,134 @@ async fn a_dropped_topic_has_no_lag_while_the_group_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_group_that_has_changed_to_broadcasting_has_no_lag() {
+    let cluster = Cluster::new(1).await;
+    let mut client = cluster.join(0, "a").await;
+    for _ in 0..20 {
+        ok(&mut client, send("t", 0, "x", &[])).await;
+    }
+    // The lag in RaftMQ's tools, and whether RocketMQ's get offsets to compute one from.
+    let figures = async || {
+        let queues = cluster.progress().await.topics.into_iter().flat_map(|topic| topic.queues);
+        let lag: u64 = queues.map(|queue| queue.lag).sum();
+        let stats = Frame::request(request::GET_CONSUME_STATS).with("consumerGroup", "g");
+        let stats = ok(&mut cluster.connect(0).await, stats).await;
+        (lag, String::from_utf8_lossy(&stats.body).contains(r#""brokerOffset":20"#))
+    };
+    ok(&mut client, pull("g", "t", 0, 0, 0)).await;
+    assert_eq!(figures().await, (20, true));
+    ok(&mut client, heartbeat("a", &[with(consumer("g", "*", 2), "messageModel", "BROADCASTING")])).await;
+    assert_eq!(bodies(&ok(&mut client, pull("g", "t", 0, 0, 0)).await).len(), 20);
+    // The clustering pull counts for 10 s, and the long polls of a broadcasting consumer must not prolong that.
+    wait_until("the lag is gone", async || {
+        client.call(pull("g", "t", 0, 20, 500)).await.expect("a response");
+        figures().await == (0, false)
+    })
+    .await;
+    let problems = cluster.progress().await.problems;
+    let protected = problems.iter().find(|problem| problem.topic == "t").expect("the old subscription");
+    assert!(
+        protected.kind == "dropped_topic" && protected.description.contains("broadcast"),
+        "{protected:?}"
+    );
+
+    let _clustering = cluster.join(0, "b").await;
+    assert_eq!(figures().await, (20, true));
+    assert_eq!(cluster.problems().await, ["mixed_models"]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lag_that_no_consumer_can_reach_is_a_problem() {
+    let cluster = Cluster::new(1).await;
+    let config = &cluster.configs[0];
+    let permission =
+        |permission| PutTopicRequest { name: "t".into(), permission: Some(permission), ..Default::default() };
+    let enabled = |enabled| PutSubscriptionGroupRequest {
+        name: "g".into(),
+        consume_enabled: Some(enabled),
+        ..Default::default()
+    };
+    let mut client = cluster.join(0, "a").await;
+    cluster.update_topic(permission(2)).await;
+    assert_eq!(cluster.problems().await, [""; 0], "there is no lag");
+    ok(&mut client, send("t", 0, "x", &[])).await;
+    assert_eq!(cluster.problems().await, ["unreachable_lag t"]);
+    cluster.update_topic(permission(6)).await;
+    assert_eq!(cluster.problems().await, [""; 0]);
+    update_group(config, enabled(false)).await;
+    assert_eq!(cluster.problems().await, ["unreachable_lag t"]);
+    update_group(config, enabled(true)).await;
+    ok(&mut client, heartbeat("a", &[with(consumer_of(&[]), "hasForbidden", true)])).await;
+    assert_eq!(cluster.problems().await, ["unreachable_lag t"]);
+
+    ok(&mut client, heartbeat("a", &[consumer_of(&["t"])])).await;
+    ok(&mut client, send("%RETRY%g", 0, "retry", &[])).await;
+    ok(&mut client, unregister("a")).await;
+    assert_eq!(cluster.problems().await, [""; 0], "the group has stopped");
+    let grpc = support::Client::for_node(config);
+    assert_eq!(grpc.receive(receive("g", "t", 1_000)).await.1.len(), 1);
+    assert_eq!(cluster.problems().await, ["unreachable_lag %RETRY%g"]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_omit_empty_closed_queues_and_their_idle_consumers_are_named() {
+    for name_servers in [0, 1] {
+        let mut cluster = Cluster::plan(1, name_servers).await;
+        cluster.configs[0].remoting.stop_grace_ms = 0;
+        cluster.start("t").await;
+        for queues in [8, 4] {
+            let request = PutTopicRequest { name: "t".into(), queues: Some(queues), ..Default::default() };
+            cluster.update_topic(request).await;
+            cluster.wait_for_queues(queues as usize).await;
+        }
+        let mut members = Vec::new();
+        for id in ["a", "b", "c", "d"] {
+            members.push(cluster.join(0, id).await);
+        }
+        assert_eq!(cluster.problems().await, [""; 0]);
+
+        // A producer with an old route.
+        ok(&mut members[0], send("t", 7, "late", &[])).await;
+        cluster.wait_for_queues(8).await;
+        assert_eq!(bodies(&ok(&mut members[3], pull("g", "t", 7, 0, 0)).await), ["late"]);
+        assert_eq!(cluster.problems().await, ["idle_consumers t"]);
+        let description = cluster.progress().await.problems.remove(0).description;
+        assert!(description.contains(r#": "c", "d". "#), "{description}");
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_in_another_namespace_are_a_problem() {
+    let cluster = Cluster::configured(1, |config| config.auto_create_topics = true).await;
+    let grpc = support::Client::for_node(&cluster.configs[0]).with("x-mq-namespace", "uat");
+    let mut remoting = cluster.connect(0).await;
+    let problems_in_uat = async || {
+        let request = GetConsumerProgressRequest { namespace: "uat".into(), ..Default::default() };
+        let mut client = MessageAdminClient::new(channel(&cluster.configs[0].api_listen));
+        let groups = client.get_consumer_progress(request).await.expect("a response").into_inner();
+        let problems = groups.consumer_groups.into_iter().flat_map(|group| group.problems);
+        Vec::from_iter(problems.map(|problem| format!("{} {}", problem.kind, problem.topic)))
+    };
+    for topic in ["t", "prefixed"] {
+        assert!(grpc.receive(receive("g", topic, 0)).await.1.is_empty());
+    }
+    assert_eq!(problems_in_uat().await, [""; 0]);
+    ok(&mut remoting, send("t", 0, "x", &[]).with("ns", "uat").with("nsd", true)).await;
+    ok(&mut remoting, send("uat%prefixed", 0, "x", &[])).await;
+    assert_eq!(problems_in_uat().await, ["different_namespaces prefixed", "different_namespaces t"]);
+    grpc.store(message("t", "own")).await;
+    assert_eq!(problems_in_uat().await, ["different_namespaces prefixed"]);
+
+    grpc.store(message("u", "x")).await;
+    ok(&mut remoting, heartbeat("a", &[consumer_of(&["t", "u"])])).await;
+    assert_eq!(cluster.problems().await, ["different_namespaces u"]);
+    stop(cluster.brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_mistakes_of_consumers_are_named() {
     let cluster = Cluster::new(1).await;
     put_topic(&cluster.configs[0], "u", MessageType::Normal).await;
@@ -283,7 +433,11 @@ async fn the_mistakes_of_consumers_are_named() {
         (consumer("g", "*", 1), consumer("g", "", 2), &[]),
         (consumer("g", "x", 1), pops(consumer("g", "y", 2)), &["different_filters t"]),
         (consumer("g", "x", 1), broadcasts(consumer("g", "x", 2)), &["mixed_models"]),
-        (broadcasts(consumer("g", "x", 1)), broadcasts(consumer("g", "y", 2)), &[]),
+        (
+            broadcasts(consumer("g", "x", 1)),
+            broadcasts(consumer("g", "y", 2)),
+            &["dropped_topic t", "dropped_topic %RETRY%g"],
+        ),
         (consumer_of(&["t"]), consumer_of(&["u"]), &["different_topics t", "different_topics u"]),
     ] {
         ok(&mut a, heartbeat("a", &[first])).await;

@@ -12,7 +12,7 @@ use mq_store::QueueId;
 
 use super::consumers::{Consumer, Kind};
 use super::{blocking, check_deadline, find_topic};
-use crate::group::{BrokerGroup, OpenState};
+use crate::group::BrokerGroup;
 use crate::model::{BrokerError, InvalidRequest, RequestContext, Result};
 use crate::service::admin::{AdminService, ok};
 use crate::service::members::Diagnosis;
@@ -23,11 +23,19 @@ use crate::state::{SubscriptionGroup, Topic};
 const PAGE_QUEUES: u32 = 1_024;
 const CLIENTS_PER_QUEUE: usize = 4;
 
+/// Whether a consumer group is going to read a topic.
+enum Reach {
+    /// It is, or nothing is known.
+    Expected,
+    Dropped,
+    /// It cannot, which is a problem only if it has a lag there.
+    Blocked(ConsumerProblem),
+}
+
 /// A consumer group with those of its topics that are on the page.
 struct Row {
     consumer: Arc<SubscriptionGroup>,
-    /// Each with whether the group has dropped it.
-    topics: Vec<(Arc<Topic>, bool)>,
+    topics: Vec<(Arc<Topic>, Reach)>,
     problems: Vec<ConsumerProblem>,
     /// `None` unless the request asks for clients.
     clients: Option<Vec<Consumer>>,
@@ -41,7 +49,7 @@ impl AdminService {
         request: &GetConsumerProgressRequest,
     ) -> Result<GetConsumerProgressResponse> {
         let report = |group: Arc<BrokerGroup>, _, deadline| async move {
-            let (rows, next_page_token) = self.page(group.open()?, request).await?;
+            let (rows, next_page_token) = self.page(&group, request).await?;
             let (raft, totals) = (group.raft.clone(), request.totals);
             let measure = move || rows.iter().map(|row| measure(&group, row, totals, deadline)).collect();
             let consumer_groups = blocking(measure).await?;
@@ -54,10 +62,11 @@ impl AdminService {
     /// Selects the rows of a page. A page token is the ids of the consumer group and the topic that come next.
     async fn page(
         &self,
-        open: &OpenState,
+        broker: &BrokerGroup,
         request: &GetConsumerProgressRequest,
     ) -> Result<(Vec<Row>, String)> {
         let GetConsumerProgressRequest { namespace, consumer_group, topic, page_token, .. } = request;
+        let open = broker.open()?;
         let (view, first) = (&open.view, parse_token(page_token)?);
         let named = if topic.is_empty() { None } else { Some(find_topic(view, namespace, topic)?) };
         let consumers = match (consumer_group.as_str(), &named) {
@@ -90,9 +99,18 @@ impl AdminService {
                     return Ok((rows, format!("{id}:{}", topic.id)));
                 }
                 queues += if request.totals { 1 } else { topic.queues };
-                let is_dropped = diagnosis.has_dropped(view, &row.consumer, &topic);
-                row.problems.extend((is_dropped && !request.totals).then(|| Diagnosis::dropped(&topic)));
-                row.topics.push((topic, is_dropped));
+                let reach = match (diagnosis.has_dropped(view, &row.consumer, &topic), request.totals) {
+                    (true, true) => Reach::Dropped,
+                    (false, true) => Reach::Expected,
+                    (true, false) => {
+                        row.problems.extend(diagnosis.dropped(view, &row.consumer, &topic));
+                        Reach::Dropped
+                    }
+                    (false, false) => diagnosis
+                        .unreachable((broker, view), &row.consumer, &topic)
+                        .map_or(Reach::Expected, Reach::Blocked),
+                };
+                row.topics.push((topic, reach));
             }
             rows.push(row);
         }
@@ -117,8 +135,8 @@ fn measure(
     deadline: Instant,
 ) -> Result<ConsumerGroupLag, BrokerError> {
     let (open, consumer) = (group.open()?, &row.consumer);
-    let mut topics = Vec::new();
-    for (topic, is_dropped) in &row.topics {
+    let (mut topics, mut problems) = (Vec::new(), row.problems.clone());
+    for (topic, reach) in &row.topics {
         let mut queues = Vec::new();
         for queue in (0..if totals { 1 } else { topic.queues })
             .map(|queue| QueueId::new(topic.id, topic.incarnation, queue))
@@ -128,7 +146,7 @@ fn measure(
                 true => open.consumer.total_lag(consumer, topic)?,
                 false => open.consumer.queue_lag(consumer, queue)?,
             };
-            if *is_dropped {
+            if matches!(reach, Reach::Dropped) {
                 lag = QueueLag { lag: 0, in_flight: 0, oldest_store_time: None, ..lag };
             }
             if let Some(clients) = &row.clients {
@@ -139,6 +157,11 @@ fn measure(
             }
             queues.push(lag);
         }
+        if let Reach::Blocked(problem) = reach
+            && queues.iter().any(|queue| queue.lag > 0)
+        {
+            problems.push(problem.clone());
+        }
         topics.push(TopicLag {
             namespace: topic.namespace.clone(),
             name: topic.name.clone(),
@@ -147,7 +170,7 @@ fn measure(
         });
     }
     let (namespace, name) = (consumer.namespace.clone(), consumer.name.clone());
-    Ok(ConsumerGroupLag { namespace, name, topics, problems: row.problems.clone() })
+    Ok(ConsumerGroupLag { namespace, name, topics, problems })
 }
 
 /// Returns the consumers of a queue that is not locked. Several remoting consumers divide the queues without telling the
