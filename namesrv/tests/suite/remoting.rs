@@ -128,7 +128,7 @@ async fn tools_list_topics_and_change_entries() {
         .await;
     let stored = ok(client, entry(request::GET_KV_CONFIG, "ORDER_TOPIC_CONFIG", "orders")).await;
     assert_eq!(stored.fields["value"], "broker-a:4");
-    assert_eq!(body(client, query("orders")).await["orderTopicConf"], "broker-a:4");
+    assert_eq!(body(client, query("orders")).await["orderTopicConf"], "broker-a:3", "it has 3 write queues");
     let list = || entry(request::GET_KVLIST_BY_NAMESPACE, "ORDER_TOPIC_CONFIG", "");
     assert_eq!(body(client, list()).await, json!({"table": {"orders": "broker-a:4"}}));
     for (request, expected) in [
