@@ -13,7 +13,8 @@ use crate::client::in_range;
 use crate::compression;
 use crate::error::InvalidMessage;
 
-/// Maximum size of a message body in bytes.
+/// Maximum size of a message body in bytes, unless [`ProducerBuilder::body_bytes_max`](crate::ProducerBuilder::body_bytes_max)
+/// sets another.
 pub const BODY_BYTES_MAX: usize = mq_protocol::message::BODY_LIMIT;
 /// Maximum combined size of a message's properties, tag and keys in bytes.
 pub const PROPERTY_BYTES_MAX: usize = 16 * 1024;
@@ -167,14 +168,14 @@ impl Message {
     }
 
     /// Applies the brokers' validation rules.
-    pub(crate) fn check(&self) -> Result<(), InvalidMessage> {
+    pub(crate) fn check(&self, body_bytes_max: usize) -> Result<(), InvalidMessage> {
         names::namespace(&self.namespace)?;
         names::topic(&self.topic)?;
         if self.body.is_empty() {
             return Err(InvalidMessage::BodyEmpty);
         }
-        if self.body.len() > BODY_BYTES_MAX {
-            return Err(InvalidMessage::BodyTooLarge { size: self.body.len(), limit: BODY_BYTES_MAX });
+        if self.body.len() > body_bytes_max {
+            return Err(InvalidMessage::BodyTooLarge { size: self.body.len(), limit: body_bytes_max });
         }
         let problem = |problem| Invalid::new(Field::Properties, "", problem);
         let (count, size) = (self.properties.len(), self.property_bytes());
@@ -490,21 +491,21 @@ mod tests {
 
     #[test]
     fn valid_message_is_accepted() {
-        assert_eq!(message().tag("a").key("k1").property("color", "blue").check(), Ok(()));
+        assert_eq!(message().tag("a").key("k1").property("color", "blue").check(BODY_BYTES_MAX), Ok(()));
     }
 
     #[test]
     fn body_size_limits_are_enforced() {
-        assert_eq!(Message::new("demo", "").check(), Err(InvalidMessage::BodyEmpty));
-        assert_eq!(Message::new("demo", vec![0; BODY_BYTES_MAX]).check(), Ok(()));
+        assert_eq!(Message::new("demo", "").check(BODY_BYTES_MAX), Err(InvalidMessage::BodyEmpty));
+        assert_eq!(Message::new("demo", vec![0; BODY_BYTES_MAX]).check(BODY_BYTES_MAX), Ok(()));
         assert_eq!(
-            Message::new("demo", vec![0; BODY_BYTES_MAX + 1]).check(),
+            Message::new("demo", vec![0; BODY_BYTES_MAX + 1]).check(BODY_BYTES_MAX),
             Err(InvalidMessage::BodyTooLarge { size: BODY_BYTES_MAX + 1, limit: BODY_BYTES_MAX })
         );
     }
 
     fn invalid_field(message: &Message) -> Field {
-        match message.check() {
+        match message.check(BODY_BYTES_MAX) {
             Err(InvalidMessage::Text(invalid)) => invalid.field,
             other => panic!("{other:?}"),
         }

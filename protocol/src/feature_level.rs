@@ -81,8 +81,14 @@ pub const KEPT_FILES: u32 = 13;
 /// A topic can have its own retention.
 pub const TOPIC_RETENTION: u32 = 13;
 
+/// A message body may exceed 4 MiB, and a frame with a single item may exceed a frame limit of 8 MiB.
+pub const LARGE_BODIES: u32 = 14;
+
+/// Every member finds delayed messages by their id, which `mqadmin migrate finish --carry` needs. The log does not change.
+pub const MIGRATION_CARRY: u32 = 14;
+
 /// The highest level this build supports.
-pub const LATEST: u32 = 13;
+pub const LATEST: u32 = 14;
 
 /// Reads a level from a protobuf field, which the first release leaves unset.
 #[must_use]

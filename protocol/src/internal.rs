@@ -9,6 +9,8 @@ use crate::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 pub const FLAG_TRANSACTION_COMMITTED: u32 = 0x8;
 /// The value of `limits.receive_batch_max` that `--rocketmq-defaults` sets.
 pub const ROCKETMQ_RECEIVE_BATCH_MAX: u32 = 32;
+/// The largest value of `limits.body_bytes_max`.
+pub const BODY_BYTES_LIMIT_MAX: usize = 8 << 20;
 /// The default of `limits.delay_ms_max`: 40 days.
 pub const DEFAULT_DELAY_MS_MAX: u64 = 40 * 86_400_000;
 /// The largest value of `limits.delay_ms_max`: 10 years.

@@ -77,6 +77,8 @@ pub(crate) struct Running {
     pub pending: Arc<Pending>,
     pub apply: tokio::sync::Mutex<ApplyThread>,
     pub body_limit: usize,
+    /// Replaces `body_limit` for an item that has a frame to itself, once the feature level allows it.
+    pub item_limit: usize,
     /// For closing the state at shutdown, when the endpoint may already have dropped it.
     pub state: Weak<StateStore>,
     pub required_level: RequiredLevel,

@@ -9,6 +9,7 @@ mod deploy;
 mod group_outage;
 mod health;
 mod kept_files;
+mod large_bodies;
 mod membership;
 mod messages;
 mod metadata;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::tz::Offset;
 use mq_node::settings;
 use mq_protocol::cluster::Setting;
+use mq_protocol::names::TRACE_TOPIC;
 use mq_runtime::config_file;
 use mq_runtime::telemetry::LogLevel;
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,18 @@ const CHANGEABLE_LIMITS: [&str; 14] = [
     "transaction_age_ms_max",
 ];
 
+/// RocketMQ's settings that have only one value here.
+pub(crate) const FIXED: [(&str, &str); 7] = [
+    ("flushDiskType", "SYNC_FLUSH"),
+    ("enablePropertyFilter", "true"),
+    ("filterServerNums", "0"),
+    ("slaveReadEnable", "true"),
+    ("msgTraceTopicName", TRACE_TOPIC),
+    ("traceOn", "true"),
+    // In RocketMQ, whether the broker's own connections use TLS.
+    ("useTLS", "false"),
+];
+
 /// A validated request to change settings.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Changes {
@@ -41,6 +54,8 @@ pub(crate) struct Changes {
     pub level: Option<Option<LogLevel>>,
     /// What a broker group stores, with RaftMQ's keys and TOML values.
     pub stored: Vec<Setting>,
+    /// RocketMQ's settings that ask for what RaftMQ does anyway.
+    pub fixed: Vec<Setting>,
 }
 
 /// The part of [`BrokerConfig`] that a broker group can override, under the same dotted keys.
@@ -74,6 +89,8 @@ impl Changes {
                 };
                 let value = value.map(normalize).transpose()?;
                 changes.stored.push(Setting { key, value });
+            } else if value.as_deref().is_some_and(|value| is_fixed_at(&key, value)) {
+                changes.fixed.push(Setting { key, value });
             } else if convert::is_rocketmq_key(&key) {
                 return Err(format!(
                     "`{key}` needs a restart, if RaftMQ has such a setting: see `mqbroker config convert`. Only \
@@ -92,6 +109,10 @@ fn is_changeable(key: &str) -> bool {
         Some(("limits", name)) => CHANGEABLE_LIMITS.contains(&name),
         _ => config_file::check_key::<Root>(key).is_ok() && !["limits", "retention"].contains(&key),
     }
+}
+
+fn is_fixed_at(key: &str, value: &str) -> bool {
+    FIXED.contains(&(key, value)) || convert::is_always_on(key) && value.eq_ignore_ascii_case("true")
 }
 
 pub(crate) fn is_retention(key: &str) -> bool {
@@ -172,22 +193,23 @@ impl BrokerConfig {
         Ok(retention.try_fold(self.clone(), |config, (key, value)| config.with_value(key, value))?.retention)
     }
 
-    /// Checks the limits that result if a broker group that has `stored` commits `changes`.
+    /// Checks and returns the limits that result if a broker group that has `stored` commits `changes`.
     pub(crate) fn check_change(
         &self,
         mut stored: BTreeMap<String, String>,
         changes: &[Setting],
-    ) -> Result<(), String> {
-        if changes.iter().all(|change| is_retention(&change.key)) {
-            return Ok(());
-        }
+    ) -> Result<LimitsSection, String> {
         for Setting { key, value } in changes {
             match value {
                 Some(value) => stored.insert(key.clone(), value.clone()),
                 None => stored.remove(key),
             };
         }
-        self.with_stored(&stored).validate_limits().map_err(|error| error.to_string())
+        let changed = self.with_stored(&stored);
+        if !changes.iter().all(|change| is_retention(&change.key)) {
+            changed.validate_limits().map_err(|error| error.to_string())?;
+        }
+        Ok(changed.limits)
     }
 
     /// Returns the value of a changeable key as TOML, or an empty string if it has none.
@@ -213,7 +235,7 @@ mod tests {
     #[test]
     fn limits_and_switches_change_under_both_names() {
         for (key, value, stored) in [
-            ("maxMessageSize", "65536", "limits.body_bytes_max=65536"),
+            ("maxMessageSize", "8388608", "limits.body_bytes_max=8388608"),
             ("limits.poll_ms_max", "1s", "limits.poll_ms_max=1000"),
             ("timerMaxDelaySec", "60", "limits.delay_ms_max=60000"),
             ("transactionCheckMax", "3", "limits.transaction_checks_max=3"),
@@ -241,7 +263,7 @@ mod tests {
         let reset = Setting { key: "limits.delay_ms_max".to_owned(), value: None };
         let check = |changes: &[Setting]| BrokerConfig::default().check_change(stored.clone(), changes);
         assert!(check(std::slice::from_ref(&levels)).expect_err("too long").contains("(60000)"));
-        assert_eq!(check(&[levels, reset]), Ok(()));
+        check(&[levels, reset]).expect("valid");
     }
 
     #[test]
@@ -271,7 +293,8 @@ mod tests {
             ("limits.connections_max", "1", "needs a restart"),
             ("listenPort", "1", "needs a restart"),
             ("diskMaxUsedSpaceRatio", "80", "needs a restart"),
-            ("maxMessageSize", "8388608", "expected 1 to 4194304"),
+            ("maxMessageSize", "8388609", "expected 1 to 8388608"),
+            ("enablePropertyFilter", "false", "needs a restart"),
             ("brokerPermission", "8", "expected 0 to 7"),
             ("messageDelayLevel", "1s 41d", "exceeds limits.delay_ms_max"),
             ("limits.invisible_ms_max", "5s", "limits.invisible_ms_min"),

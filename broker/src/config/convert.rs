@@ -20,7 +20,7 @@ use mq_runtime::exit::Exit;
 use mq_runtime::process::NotStarted;
 
 use self::draft::Draft;
-pub(super) use self::keys::is_rocketmq_key;
+pub(super) use self::keys::{is_always_on, is_rocketmq_key};
 pub(super) use self::values::{Kind, setting_of};
 use crate::StartError;
 

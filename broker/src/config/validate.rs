@@ -1,6 +1,6 @@
 //! Validation of the broker's settings.
 
-use mq_protocol::internal::RETENTION_S_MAX;
+use mq_protocol::internal::{BODY_BYTES_LIMIT_MAX, RETENTION_S_MAX};
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_runtime::host_port;
 
@@ -182,7 +182,7 @@ fn validate_consume(consume: &ConsumeSection) -> Result<(), ConfigError> {
 
 impl LimitsSection {
     fn validate(&self) -> Result<(), ConfigError> {
-        in_range("limits.body_bytes_max", self.body_bytes_max.into(), 1, 4 << 20)?;
+        in_range("limits.body_bytes_max", self.body_bytes_max.into(), 1, BODY_BYTES_LIMIT_MAX as u64)?;
         in_range(
             "limits.properties_bytes_max",
             self.properties_bytes_max.into(),
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn errors_name_key_value_and_range() {
         let text = problem(|c| c.limits.body_bytes_max = 0);
-        assert_eq!(text, "setting `limits.body_bytes_max`: 0 is out of range; expected 1 to 4194304");
+        assert_eq!(text, "setting `limits.body_bytes_max`: 0 is out of range; expected 1 to 8388608");
         assert!(problem(|c| c.node = "b9".into()).contains("`b9` is not among [b1, b2, b3]"));
         assert!(problem(|c| c.cluster = "../x".into()).contains("`../x` is not a valid name"));
         assert!(problem(|c| c.api_listen = "nowhere".into()).contains("`nowhere`"));

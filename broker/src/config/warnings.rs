@@ -2,9 +2,26 @@
 
 use mq_node::exposure::Exposure;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
+use mq_store::CommitLogConfig;
 
-use super::{BrokerConfig, DiskSection, GroupSection};
+use super::{BrokerConfig, DiskSection, GroupSection, LimitsSection};
 use crate::Broker;
+
+/// What a message with few properties adds to its body in the log.
+const MESSAGE_OVERHEAD: usize = 1 << 10;
+
+impl LimitsSection {
+    /// Describes the problem if a log entry of `entry_bytes` cannot hold the largest body.
+    pub(crate) fn frame_conflict(&self, entry_bytes: usize) -> Option<String> {
+        let (limit, room) = (self.body_bytes_max as usize, entry_bytes.saturating_sub(MESSAGE_OVERHEAD));
+        (limit > room).then(|| {
+            format!(
+                "limits.body_bytes_max is {limit}, but log.frame_limit rejects a body above about {room} bytes; it is \
+                 fixed when a broker group is created"
+            )
+        })
+    }
+}
 
 impl BrokerConfig {
     /// Returns the warnings to log at startup. `namesrv_addr` is the value of `NAMESRV_ADDR`, or empty if it
@@ -29,6 +46,9 @@ impl BrokerConfig {
         }
         warnings.extend(self.broker.group.iter().filter_map(|group| self.group_warning(group)));
         warnings.extend(self.remoting_warning());
+        let super::LogSection { segment_size, frame_limit, .. } = self.log;
+        let log = CommitLogConfig { segment_size, frame_limit, ..CommitLogConfig::default() };
+        warnings.extend(self.limits.frame_conflict(log.largest_frame() as usize));
         warnings
     }
 

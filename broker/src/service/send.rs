@@ -198,6 +198,7 @@ impl BrokerService {
     ) -> Sent {
         let (name, settings) = (&request.topic, group.settings());
         validate::sizes(request, &settings.limits)?;
+        group.require_body_support(request.messages.iter().map(|message| message.body.len()))?;
         let quotas = self.send_quotas(cx, group, name);
         if !quotas.is_empty() {
             Box::pin(self.throttle(cx, request, &quotas)).await?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mq_protocol::message::BODY_LIMIT;
+use mq_protocol::internal::BODY_BYTES_LIMIT_MAX;
 use mq_protocol::message::properties::{Properties, name};
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_protocol::names::{self, DEAD_LETTER_PREFIX, Field, Invalid, Problem, RETRY_PREFIX};
@@ -40,7 +40,7 @@ pub(crate) fn send(request: &SendRequest) -> crate::model::Result<()> {
         if message.body.is_empty() && message.remoting.is_none() {
             return Err(Invalid::new(Field::Body, "", Problem::Blank).into());
         }
-        check_length(Field::Body, message.body.len(), BODY_LIMIT)?;
+        check_length(Field::Body, message.body.len(), BODY_BYTES_LIMIT_MAX)?;
         check_length(Field::Properties, message.properties.len(), PROPERTIES_LIMIT)?;
     }
     // The leader would reject it too, but it may be too large to be forwarded.
@@ -107,8 +107,8 @@ pub(crate) fn topic(topic: &Resource) -> Result {
     Ok(names::namespace(&topic.namespace)?)
 }
 
-/// Checks a topic that clients create or send to, which excludes retry and dead-letter topics.
-pub(crate) fn writable_topic(resource: &Resource) -> Result {
+/// Checks a topic that gRPC clients send to, which excludes retry and dead-letter topics.
+fn writable_topic(resource: &Resource) -> Result {
     topic(resource)?;
     if resource.name.starts_with(RETRY_PREFIX) || resource.name.starts_with(DEAD_LETTER_PREFIX) {
         return Err(Invalid::new(Field::Topic, &resource.name, Problem::Reserved).into());

@@ -11,6 +11,7 @@ mod level_10;
 mod level_11;
 mod level_12;
 mod level_13;
+mod level_14;
 mod level_3;
 mod level_4;
 mod level_7;

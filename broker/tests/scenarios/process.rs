@@ -42,7 +42,7 @@ fn invalid_settings_exit_with_code_2_and_their_location() {
     assert!(text.contains("mq.toml:1"), "{text}");
     let text = startup_error(dir.path(), &format!("{SETTINGS}\n[limits]\nbody_bytes_max = 99999999"));
     assert!(
-        text.contains("limits.body_bytes_max") && text.contains("99999999") && text.contains("4194304"),
+        text.contains("limits.body_bytes_max") && text.contains("99999999") && text.contains("8388608"),
         "{text}"
     );
     let text = startup_error(dir.path(), &SETTINGS.replace("\"b1\"\ndata", "\"b7\"\ndata"));

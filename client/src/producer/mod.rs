@@ -28,6 +28,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mq_protocol::internal::BODY_BYTES_LIMIT_MAX;
 use mq_protocol::{names, v2};
 use mq_runtime::random;
 use parking_lot::Mutex;
@@ -37,7 +38,7 @@ use crate::broker_group::BrokerGroup;
 use crate::client::{Client, in_range, timeout_in_range};
 use crate::core::Core;
 use crate::error::{Cause, ConfigError, RequestError, SendError};
-use crate::message::{Message, MessageQueue, Release};
+use crate::message::{BODY_BYTES_MAX, Message, MessageQueue, Release};
 use batch_queue::BatchQueue;
 pub use delay::{DelayedReceipt, InvalidRecallHandle, RecallHandle};
 use dispatch::Affinities;
@@ -85,6 +86,7 @@ pub struct ProducerBuilder {
     requests_in_flight: usize,
     preserve_order: bool,
     compression: bool,
+    body_bytes_max: usize,
     slow_threshold: Option<Duration>,
 }
 
@@ -97,6 +99,7 @@ pub(crate) struct Shared {
     requests_in_flight: usize,
     preserve_order: bool,
     compression: bool,
+    body_bytes_max: usize,
     slow_threshold: Option<Duration>,
     /// Replaces the client's id. Brokers address transaction checks to a client id, so each checker needs its own.
     client_id: Option<String>,
@@ -134,6 +137,7 @@ impl ProducerBuilder {
             requests_in_flight: 4,
             preserve_order: false,
             compression: true,
+            body_bytes_max: BODY_BYTES_MAX,
             slow_threshold: Some(Duration::from_millis(250)),
         }
     }
@@ -190,6 +194,14 @@ impl ProducerBuilder {
         self
     }
 
+    /// Sets the size of the largest body before compression, at most 8 MiB. Defaults to [`BODY_BYTES_MAX`]. Brokers
+    /// reject a body above their own `limits.body_bytes_max`.
+    #[must_use]
+    pub fn body_bytes_max(mut self, bytes: usize) -> Self {
+        self.body_bytes_max = bytes;
+        self
+    }
+
     /// Avoids a broker group whose last two requests took longer than `threshold` and four times as long as those of the
     /// topic's fastest group. It gets one message per second until one is fast. Messages with a message group or a
     /// selected queue are not affected. Defaults to 250 ms; `None` turns it off.
@@ -218,6 +230,7 @@ impl ProducerBuilder {
         self.slow_threshold.iter().try_for_each(|limit| timeout_in_range("slow threshold in ms", *limit))?;
         timeout_in_range("send timeout in ms", self.timeout)?;
         in_range("requests in flight", self.requests_in_flight as u64, 1, 64)?;
+        in_range("maximum body size in bytes", self.body_bytes_max as u64, 1, BODY_BYTES_LIMIT_MAX as u64)?;
         let id = self.id.unwrap_or_else(|| random::u64().max(1));
         in_range("producer id", id, 1, u64::MAX)?;
         Ok(Producer {
@@ -229,6 +242,7 @@ impl ProducerBuilder {
                 requests_in_flight: self.requests_in_flight,
                 preserve_order: self.preserve_order,
                 compression: self.compression,
+                body_bytes_max: self.body_bytes_max,
                 slow_threshold: self.slow_threshold,
                 client_id,
                 checked_topics,
@@ -268,7 +282,7 @@ impl Producer {
     ///
     /// The messages are stored in one log entry, at consecutive offsets of one queue, so they must agree in topic, message
     /// group, priority and queue. A batch has at most [`BATCH_MESSAGES_MAX`] messages, and their bodies total at most
-    /// [`BODY_BYTES_MAX`](crate::BODY_BYTES_MAX). An error applies to the whole batch and has the id of its first message.
+    /// [`BODY_BYTES_MAX`]. An error applies to the whole batch and has the id of its first message.
     /// Consumers receive and acknowledge the messages individually. An empty batch succeeds without a request.
     ///
     /// Concurrent sends already share requests, so a batch is needed only for its atomicity.

@@ -64,7 +64,7 @@ impl Shared {
         release: Release,
         timeout: Duration,
     ) -> Result<Stored, SendError> {
-        check(&first, &rest, release)?;
+        check(&first, &rest, release, self.body_bytes_max)?;
         timeout_in_range("send timeout in ms", timeout).map_err(InvalidMessage::from)?;
         let (deadline, identity) = (Instant::now() + timeout, &self.core.identity);
         let message_id = identity.message_id();
@@ -133,14 +133,19 @@ impl Shared {
     }
 }
 
-fn check(first: &Message, rest: &[Message], release: Release) -> Result<(), InvalidMessage> {
-    first.check()?;
+fn check(
+    first: &Message,
+    rest: &[Message],
+    release: Release,
+    body_bytes_max: usize,
+) -> Result<(), InvalidMessage> {
+    first.check(body_bytes_max)?;
     first.check_combination(release)?;
     if rest.is_empty() {
         return Ok(());
     }
     in_range("number of messages in a batch", rest.len() as u64 + 1, 1, BATCH_MESSAGES_MAX as u64)?;
-    rest.iter().try_for_each(Message::check)?;
+    rest.iter().try_for_each(|message| message.check(body_bytes_max))?;
     let bytes = first.body.len() + rest.iter().map(|message| message.body.len()).sum::<usize>();
     in_range("total body size of a batch in bytes", bytes as u64, 1, BODY_BYTES_MAX as u64)?;
     let mut destinations: Vec<_> = std::iter::once(first)

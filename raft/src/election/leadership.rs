@@ -121,8 +121,11 @@ async fn update_members(raft: &Raft, endpoint: &Endpoint, saved: &mut Option<BTr
         return;
     }
     endpoint.local.set_members(known.clone());
-    // A single member has no peer to repair from.
-    if let Some(owner) = endpoint.owner().filter(|_| known.len() > 1) {
+    // A single member has no peer to repair from. But an earlier release must learn of the level before it opens a log
+    // whose frames it would take for corruption.
+    let is_needed =
+        known.len() > 1 || endpoint.local.feature_level() >= mq_protocol::feature_level::LARGE_BODIES;
+    if let Some(owner) = endpoint.owner().filter(|_| is_needed) {
         let save = tokio::task::spawn_blocking(move || {
             let cx = owner.context();
             peers_file::save(&cx.files, &members).inspect_err(|error| cx.fatal.raise_failed_sync(error))

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use mq_protocol::feature_level::EARLY_SEAL;
+use mq_protocol::feature_level::{EARLY_SEAL, LARGE_BODIES};
 use mq_store::item::EncodedItem;
 use mq_store::{LogEntry, Term};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -105,6 +105,13 @@ impl RaftGroup {
         self.inner.cx.running().map_or(usize::MAX, |running| running.body_limit)
     }
 
+    /// Returns the most bytes of a single item at the latest feature level.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn item_limit(&self) -> usize {
+        self.inner.cx.running().map_or(usize::MAX, |running| running.item_limit)
+    }
+
     /// Like [`Self::propose`], but skips the capacity check. For commands that free space.
     ///
     /// # Errors
@@ -145,8 +152,13 @@ impl RaftGroup {
         crate::membership::feature_level::check_proposal(&running.raft, running.required_level, &items)?;
         let bytes: usize = items.iter().map(EncodedItem::len).sum();
         if bytes > running.body_limit {
-            let (value, limit) = (bytes as u64, running.body_limit as u64);
-            return Err(ProposeError::TooLarge { value, limit });
+            // Earlier releases take a frame above the limit for corruption.
+            let level = crate::membership::feature_level::committed(&running.raft);
+            let may_exceed = items.len() == 1 && level >= LARGE_BODIES;
+            let limit = if may_exceed { running.item_limit } else { running.body_limit };
+            if bytes > limit {
+                return Err(ProposeError::TooLarge { value: bytes as u64, limit: limit as u64 });
+            }
         }
         self.check_load(&running)?;
         let (response, outcome) = oneshot::channel();

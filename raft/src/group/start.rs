@@ -116,6 +116,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
     let pending = Pending::new(inner.cx.config.limits.clone());
     let meta = inner.cx.endpoint.bootstrap.meta();
     let body_limit = (meta.frame_limit as usize).saturating_sub(FRAME_OVERHEAD);
+    let largest_frame = mq_store::CommitLogConfig::for_group(&meta).largest_frame();
     let proposer = Proposer {
         raft: raft.clone(),
         log: log.clone(),
@@ -136,6 +137,7 @@ pub(crate) async fn start_raft(inner: &Arc<Inner>, start: Start) -> Result<(), S
         pending,
         apply: tokio::sync::Mutex::new(apply),
         body_limit,
+        item_limit: (largest_frame as usize).saturating_sub(FRAME_OVERHEAD),
         state,
         required_level,
     });

@@ -18,8 +18,8 @@ use crate::context::Context;
 use crate::network::local::Uuid;
 use crate::network::peers::Peer;
 
-/// Largest accepted chunk.
-const CHUNK_MAX: usize = 8 << 20;
+/// Largest accepted chunk. It has room for the largest frame.
+const CHUNK_MAX: usize = 9 << 20;
 /// Each queue has a file of its own, whose round trip and syncs take far longer than its bytes.
 const CONCURRENT_FILES: usize = 8;
 

@@ -141,7 +141,7 @@ impl CommitLog {
             // Without the chain values on both sides, a repair could not be verified.
             return Ok(Vec::new());
         };
-        let limit = u64::from(shared.config.frame_limit);
+        let limit = u64::from(shared.config.largest_frame());
         let segment_start = Boundary { offset: base, chain };
         let mut found =
             find_ranges(&mut scanner, segment_start, Boundary { offset: end, chain: chain_end }, limit)?;

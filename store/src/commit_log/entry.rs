@@ -159,7 +159,23 @@ pub struct CommitLogConfig {
     pub chain_start: u32,
 }
 
+/// The largest frame limit of a group, which is too low for a message body of the same size.
+const FULL_FRAME_LIMIT: u32 = 8 << 20;
+/// Room for the headers and properties of such a message.
+const OVERSIZE_BYTES: u32 = 128 << 10;
+
 impl CommitLogConfig {
+    /// Returns the size of the largest valid frame. The frame limit cannot change, so a log that has the largest one accepts
+    /// somewhat longer frames. The log's owner writes them only once all members can read them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn largest_frame(&self) -> u32 {
+        let has_room = self.segment_size >= 2 * u64::from(FULL_FRAME_LIMIT);
+        // A witness's limit is a few bytes above that of its group.
+        let is_full = (FULL_FRAME_LIMIT..FULL_FRAME_LIMIT + OVERSIZE_BYTES).contains(&self.frame_limit);
+        self.frame_limit + if has_room && is_full { OVERSIZE_BYTES } else { 0 }
+    }
+
     /// Returns the defaults with the values that were fixed when the group was created.
     #[must_use]
     pub fn for_group(meta: &crate::GroupMeta) -> Self {

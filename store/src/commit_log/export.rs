@@ -65,7 +65,7 @@ impl CommitLog {
 
     fn read_run(&self, start: LogOffset, end: LogOffset, max_bytes: usize) -> Result<FrameRun> {
         let segment = self.segment_of(start)?;
-        let limit = u64::from(self.shared().config.frame_limit).max(max_bytes as u64);
+        let limit = u64::from(self.shared().config.largest_frame()).max(max_bytes as u64);
         let mut want = (end.0 - start.0).min(max_bytes as u64).max(1);
         loop {
             let mut bytes = segment.read_vec(start, want)?;
@@ -170,8 +170,8 @@ pub(super) fn summarize(
             Err(_) => break,
         };
         let total = header.total_len();
-        if total > u64::from(config.frame_limit) {
-            let expected = format!("a frame of at most {} bytes", config.frame_limit);
+        if total > u64::from(config.largest_frame()) {
+            let expected = format!("a frame of at most {} bytes", config.largest_frame());
             return Err(corruption(segment, at, expected, total.to_string()));
         }
         if let Some(before) =

@@ -135,7 +135,7 @@ impl CommitLog {
         hint: &mut ReadHint,
     ) -> Result<ItemRead> {
         let (header, bytes) =
-            read_item_bytes(segment, at, hint.body_len, u64::from(self.shared().config.frame_limit))?;
+            read_item_bytes(segment, at, hint.body_len, u64::from(self.shared().config.largest_frame()))?;
         hint.body_len = (header.len as usize * 9 / 8).min(HINTED_READ_AHEAD_MAX);
         let position = u64::from(header.position);
         if position < FRAME_HEADER_LEN as u64 || position > at.0 - segment.base.0 {

@@ -337,7 +337,7 @@ impl<'a> Recovery<'a> {
 
     /// Returns `(expected, found)` if a readable header does not continue the log.
     fn validate_header(&self, header: &FrameHeader, segment_end: LogOffset) -> Option<(String, String)> {
-        let limit = u64::from(self.config.frame_limit);
+        let limit = u64::from(self.config.largest_frame());
         if header.total_len() > limit {
             return Some((format!("a frame of at most {limit} bytes"), header.total_len().to_string()));
         }

@@ -22,7 +22,7 @@ impl CommitLog {
         self.shared().config.segment_size
     }
 
-    /// Returns the size of the largest frame.
+    /// Returns the size up to which items may share a frame.
     #[doc(hidden)]
     #[must_use]
     pub fn frame_limit(&self) -> u32 {

@@ -137,8 +137,8 @@ impl Tail {
                 return Err(StoreError::NotNext { expected, found: entry.index });
             }
             let len = frame_len(entry.body.len());
-            if len > u64::from(config.frame_limit) {
-                let limit = u64::from(config.frame_limit);
+            let limit = u64::from(config.largest_frame());
+            if len > limit {
                 return Err(StoreError::Limit { what: "bytes of a frame", value: len, limit });
             }
             let room = if entry.flags & LogEntry::STARTS_SEGMENT == 0 { len } else { config.segment_size };

@@ -9,6 +9,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Explanation {
     pub needs_attention: bool,
+    pub is_converted: bool,
     pub text: &'static str,
 }
 
@@ -16,7 +17,8 @@ pub(super) fn all() -> impl Iterator<Item = (&'static str, Explanation)> {
     let paragraphs =
         include_str!("keys.txt").split("\n\n").filter_map(|paragraph| paragraph.split_once('\n'));
     paragraphs.flat_map(|(heading, keys)| {
-        let explanation = Explanation { needs_attention: heading.starts_with('!'), text: &heading[2..] };
+        let (needs_attention, is_converted) = (heading.starts_with('!'), heading.starts_with('='));
+        let explanation = Explanation { needs_attention, is_converted, text: &heading[2..] };
         keys.split_whitespace().map(move |key| (key, explanation))
     })
 }
@@ -27,6 +29,11 @@ pub(super) fn explain(key: &str) -> Option<Explanation> {
 
 pub(in crate::config) fn is_rocketmq_key(key: &str) -> bool {
     explain(key).is_some()
+}
+
+/// Returns whether the key is a switch for something that RaftMQ always does.
+pub(in crate::config) fn is_always_on(key: &str) -> bool {
+    explain(key).is_some_and(|explanation| explanation.text.starts_with("Always on"))
 }
 
 /// Returns the key that an unknown one is probably a misspelling of.

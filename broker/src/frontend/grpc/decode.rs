@@ -41,9 +41,9 @@ pub(in crate::frontend) fn send(
         .map_err(bad_request)?;
     // The leader checks the configured limits.
     let limits = MessageLimits {
+        body_bytes: mq_protocol::internal::BODY_BYTES_LIMIT_MAX,
         properties_bytes: PROPERTIES_LIMIT,
         properties: LimitsSection::PROPERTIES_COUNT_LIMIT as usize,
-        ..MessageLimits::default()
     };
     let messages = messages.into_iter().map(|sent| message(sent, &limits, sequence.is_some()));
     Ok(model::SendRequest {

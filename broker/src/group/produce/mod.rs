@@ -13,8 +13,9 @@ use std::time::Instant;
 
 use mq_node::health::Limit;
 use mq_protocol::cluster::MessageResult;
-use mq_protocol::message::Release;
+use mq_protocol::feature_level::LARGE_BODIES;
 use mq_protocol::message::properties::name;
+use mq_protocol::message::{BODY_LIMIT, Release};
 use mq_protocol::placement::queue_of_message_group;
 use mq_raft::{ProposeError, Proposed};
 use mq_store::Term;
@@ -63,6 +64,15 @@ enum KeyScope {
 }
 
 impl BrokerGroup {
+    /// Rejects a body size that a member of an earlier release could not handle.
+    pub(crate) fn require_body_support(
+        &self,
+        mut sizes: impl Iterator<Item = usize>,
+    ) -> Result<(), BrokerError> {
+        let Some(bytes) = sizes.find(|bytes| *bytes > BODY_LIMIT) else { return Ok(()) };
+        self.require_level(LARGE_BODIES, &format!("a body of {bytes} bytes, which is above {BODY_LIMIT},"))
+    }
+
     async fn produce_scoped(
         &self,
         user: Option<&str>,

@@ -8,12 +8,13 @@ use mq_protocol::cluster::{
     GetConfigRequest, GetConfigResponse, Setting, SettingsCommand, UpdateSettingsRequest,
     UpdateSettingsResponse,
 };
+use mq_protocol::message::BODY_LIMIT;
 use mq_protocol::{command, feature_level};
 use mq_runtime::telemetry::{self, LogLevel};
 
 use super::{AdminService, ok};
-use crate::config::BrokerConfig;
 use crate::config::changes::{Changes, is_retention};
+use crate::config::{BrokerConfig, LimitsSection};
 use crate::group::{BrokerGroup, encode_command};
 use crate::model::{BrokerError, Error, ErrorCode, RequestContext, Result};
 use crate::service::{Replica, traced};
@@ -75,7 +76,7 @@ impl AdminService {
     ) -> Result<UpdateSettingsResponse> {
         let config = &self.broker.config;
         let invalid = |problem| Error::new(ErrorCode::BadRequest, problem);
-        let Changes { level, stored } = Changes::parse(config, &request.settings).map_err(invalid)?;
+        let Changes { level, stored, fixed } = Changes::parse(config, &request.settings).map_err(invalid)?;
         let mut groups = match request.group.as_str() {
             "" => config.data_groups().map(|group| group.name.clone()).collect(),
             name => vec![name.to_owned()],
@@ -103,7 +104,7 @@ impl AdminService {
             let value = value.or_else(|| Some(config.value(&key)));
             Setting { key, value }
         };
-        let mut settings: Vec<_> = stored.into_iter().map(effective).collect();
+        let mut settings: Vec<_> = stored.into_iter().map(effective).chain(fixed).collect();
         if let Some(level) = level {
             let failed = |problem| Error::new(ErrorCode::InternalServerError, problem);
             settings.push(mq_node::settings::set_level(level, config.logging.level).map_err(failed)?);
@@ -129,7 +130,13 @@ impl AdminService {
         }
         let response = self.on_leader(cx, name, &request, |group, term, deadline| async move {
             let checked = self.broker.config.check_change(group.stored_settings(), settings);
-            checked.map_err(|problem| Error::new(ErrorCode::BadRequest, problem))?;
+            let limits = checked.map_err(|problem| Error::new(ErrorCode::BadRequest, problem))?;
+            if settings
+                .iter()
+                .any(|setting| setting.key == "limits.body_bytes_max" && setting.value.is_some())
+            {
+                check_body_limit(&group, &limits)?;
+            }
             let changed = !is_stored(&group);
             let item = encode_command(command::SETTINGS, &SettingsCommand { settings: settings.to_vec() });
             // A shorter retention is the way out of a full disk.
@@ -146,4 +153,16 @@ impl AdminService {
         let _ = tokio::time::timeout(LOCAL_APPLY_TIMEOUT, applied).await;
         Ok(response.result.is_some_and(|result| result.changed))
     }
+}
+
+/// Rejects a body limit above the default that `group` cannot honor. For a lower one, that is only a warning.
+fn check_body_limit(group: &BrokerGroup, limits: &LimitsSection) -> Result<()> {
+    let bytes = limits.body_bytes_max as usize;
+    group.require_body_support([bytes].into_iter())?;
+    match limits.frame_conflict(group.raft.item_limit()) {
+        Some(problem) if bytes > BODY_LIMIT => return Err(Error::new(ErrorCode::BadRequest, problem)),
+        Some(problem) => tracing::warn!(group = %group.name, "{problem}"),
+        None => {}
+    }
+    Ok(())
 }

@@ -89,7 +89,7 @@ async fn generate_level_13() {
     generator.pack(&Manifest { stopped_at_ms: SystemClock::wall_now_ms(), digests, tokens });
 }
 
-async fn open(config: &mut Config, stopped_at_ms: u64) -> (Broker, Arc<FixtureClock>) {
+pub async fn open(config: &mut Config, stopped_at_ms: u64) -> (Broker, Arc<FixtureClock>) {
     config.broker.group[0].members.truncate(1);
     let clock =
         Arc::new(FixtureClock { origin_ms: stopped_at_ms, started: Instant::now(), skipped_ms: 0.into() });

@@ -3,18 +3,21 @@
 use std::time::{Duration, Instant};
 
 use mq_broker::Config;
+use mq_protocol::internal::BODY_BYTES_LIMIT_MAX;
 use mq_protocol::message::id::offset_of_message_id;
-use mq_protocol::v2::MessageType;
+use mq_protocol::v2::{self, MessageType};
 use mq_remoting::{Client, Frame, batch, request, response};
 use mq_timing::speed_bounds;
 use serde_json::{Value, json};
 
 use super::routes::route_query;
 use super::support::{bodies, connect, encode_properties, ok, property, pull, records, send};
+use crate::delay::{delayed, now_ms};
 use crate::support::{
     self, Cluster, OK, code, make_leader, message, put_group, put_topic, receive, started, started_with,
     stop, stored, wait_until,
 };
+use crate::transactions::{end_in, half};
 
 const FORBIDDEN: i32 = 40_300;
 
@@ -88,6 +91,67 @@ async fn largest_properties_survive_a_retry_and_a_dead_letter() {
             ok(client, send_back(record.physical_offset, level)).await;
         }
     }
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn largest_body_works_in_every_kind_of_message_through_a_follower() {
+    let (_env, configs, brokers) = started_with(3, support::stable_leader).await;
+    for (topic, kind) in
+        [("t", MessageType::Normal), ("later", MessageType::Delay), ("half", MessageType::Transaction)]
+    {
+        put_topic(&configs[0], topic, kind).await;
+    }
+    put_group(&configs[0], "g").await;
+    let follower = &configs[(support::wait_for_leader(&brokers).await + 1) % 3];
+    let (client, grpc) = (&mut connect(follower).await, support::Client::for_node(follower));
+    let body = bytes::Bytes::from(vec![7; BODY_BYTES_LIMIT_MAX]);
+    let long = "x".repeat(32_000);
+    let largest = send("t", 0, body.clone(), &[("long", &long)]);
+    assert_eq!(response_code(client, largest.clone()).await, response::MESSAGE_ILLEGAL);
+    update(follower, "maxMessageSize=8388608\n").await;
+    let too_large = send("t", 0, vec![7; BODY_BYTES_LIMIT_MAX + 1], &[]);
+    assert_eq!(response_code(client, too_large).await, response::MESSAGE_ILLEGAL);
+
+    ok(client, largest).await;
+    for (topic, next_level) in [("t", Some(1)), ("%RETRY%g", Some(-1)), ("%DLQ%g", None)] {
+        let pulled = eventually(client, pull("g", topic, 0, 0, 5_000), response::SUCCESS).await;
+        let [record] = records(&pulled)[..] else { panic!("expected one message in {topic}") };
+        assert!(record.body == &body[..], "{topic}");
+        if let Some(level) = next_level {
+            ok(client, send_back(record.physical_offset, level)).await;
+        }
+    }
+
+    grpc.store(v2::Message { body: body.clone(), ..delayed("later", now_ms() + 1_000) }).await;
+    let prepared = grpc.send(v2::Message { body: body.clone(), ..half("half") }).await;
+    assert_eq!(code(&prepared.status), OK, "{:?}", prepared.status);
+    assert_eq!(
+        end_in("half", &grpc, &prepared.entries[0].transaction_id, v2::TransactionResolution::Commit).await,
+        OK
+    );
+    let mut received = Vec::new();
+    wait_until("the delayed message arrives", async || {
+        received = grpc.receive(receive("g", "later", 5_000)).await.1;
+        !received.is_empty()
+    })
+    .await;
+    let popped = eventually(client, super::popping::pop("g", "half"), response::SUCCESS).await;
+    assert!(received[0].body == body && records(&popped)[0].body == &body[..]);
+    stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn body_limit_that_the_frame_limit_cannot_hold_is_reported() {
+    let (_env, mut configs, brokers) = started_with(1, |config| config.log.frame_limit = 1 << 20).await;
+    let is_warned = |config: &Config| config.warnings("").iter().any(|text| text.contains("log.frame_limit"));
+    assert!(is_warned(&configs[0]));
+    let change = Frame::request(request::UPDATE_BROKER_CONFIG).with_body("maxMessageSize=5242880");
+    let rejected = connect(&configs[0]).await.call(change).await.expect("a response");
+    assert!(rejected.remark.contains("is 5242880, but log.frame_limit"), "{rejected:?}");
+    update(&configs[0], "maxMessageSize=4194304").await;
+    configs[0].limits.body_bytes_max = 512 << 10;
+    assert!(!is_warned(&configs[0]));
     stop(brokers).await;
 }
 

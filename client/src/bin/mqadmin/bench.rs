@@ -8,6 +8,7 @@ use hdrhistogram::Histogram;
 use mq_client::admin::Scope;
 use mq_client::{Message, Producer};
 use mq_protocol::cluster;
+use mq_protocol::internal::BODY_BYTES_LIMIT_MAX;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -25,7 +26,7 @@ pub(crate) struct BenchArguments {
     #[arg(short = 't', long = "topic", default_value = "bench")]
     topic: String,
     /// Message body size in bytes
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=4_194_304))]
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=BODY_BYTES_LIMIT_MAX as i64))]
     size: u32,
     /// Messages in flight; each value of a comma-separated list is a separate run
     #[arg(long, value_delimiter = ',', default_value = "1,16,128,1024",
@@ -68,6 +69,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: BenchArguments) -> C
         .timeout(options.message_timeout())
         // The bodies are repetitive, and the cluster must store the size that is reported.
         .compression(false)
+        .body_bytes_max(BODY_BYTES_LIMIT_MAX)
         .requests_in_flight(arguments.requests as usize)
         .build()?;
     let mut rows = Vec::new();

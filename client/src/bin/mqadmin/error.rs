@@ -142,6 +142,11 @@ impl From<SendError> for CliError {
         match &error {
             SendError::NotStored { why: NotStored::Invalid(_), .. } => Self::usage(error),
             SendError::NotStored { why: NotStored::Unavailable(_), .. } => Self::unavailable(error),
+            SendError::NotStored { why: NotStored::Refused(cause), .. }
+                if cause.code() == Some(mq_protocol::v2::Code::MessageBodyTooLarge as i32) =>
+            {
+                Self::usage(error)
+            }
             SendError::NotStored { why: NotStored::Refused(cause), .. } => {
                 Self::from_code(cause.code(), &error)
             }

@@ -8,7 +8,7 @@ use crate::error::{CliError, CliResult};
 use crate::output;
 
 /// Bounds memory on input without line breaks. Larger than any valid message body in either encoding.
-const LINE_BYTES_MAX: usize = 16 << 20;
+const LINE_BYTES_MAX: usize = 17 << 20;
 
 #[derive(Clone, Copy)]
 enum Encoding {

@@ -77,8 +77,7 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: SendArguments) -> Cl
     arguments.validate()?;
     let timeout = arguments.send_timeout.unwrap_or(options.message_timeout());
     // Operators expect the stored body to be the one that they gave.
-    let producer =
-        options.client()?.producer().timeout(timeout).preserve_order(true).compression(false).build()?;
+    let producer = options.producer()?.timeout(timeout).preserve_order(true).build()?;
     let started = Instant::now();
     let mut summary = Summary::default();
     let mut lines = spawn_reader(&arguments);

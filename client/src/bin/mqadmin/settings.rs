@@ -13,8 +13,6 @@ use crate::error::{CliError, CliResult};
 use crate::options::{GlobalOptions, address_list};
 use crate::output;
 
-const LOG_LEVEL: &str = "logging.level";
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
     /// Change retention, limits, the permission, automatic creation or the log level of running brokers
@@ -153,7 +151,7 @@ fn to_line(node: &Node, result: &Result<UpdateSettingsResponse, AdminError>) -> 
         Err(error) => return format!("{}: {error}", node.name),
     };
     let describe = |setting: &Setting| match setting.key.as_str() {
-        LOG_LEVEL => format!("{LOG_LEVEL} = {}", setting.value()),
+        key if response.groups.is_empty() => format!("{key} = {}", setting.value()),
         key => format!("{key} = {} in {}", setting.value(), response.groups.join(", ")),
     };
     format!("{}: {}", response.node, response.settings.iter().map(describe).collect::<Vec<_>>().join("; "))

@@ -5,25 +5,13 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use mq_protocol::cluster::UpdateSettingsRequest;
-use mq_protocol::internal::without_fixed;
 use mq_protocol::names::TRACE_TOPIC;
 use mq_remoting::{Frame, Rejection, response};
 use serde_json::{Value, json};
 
 use super::{Call, Result, data_version};
+use crate::config::changes::FIXED;
 use crate::service::Replica;
-
-/// RocketMQ's settings that have only one value here.
-const FIXED: [(&str, &str); 7] = [
-    ("flushDiskType", "SYNC_FLUSH"),
-    ("enablePropertyFilter", "true"),
-    ("filterServerNums", "0"),
-    ("slaveReadEnable", "true"),
-    ("msgTraceTopicName", TRACE_TOPIC),
-    ("traceOn", "true"),
-    // In RocketMQ, whether the broker's own connections use TLS.
-    ("useTLS", "false"),
-];
 
 pub(crate) async fn describe(call: &Call, replica: Replica<'_>) -> Result<Frame> {
     let (config, leads) = (&call.admin().replica_config(replica), replica.leads());
@@ -64,7 +52,6 @@ pub(crate) async fn update(call: &Call, _: Replica<'_>) -> Result<Frame> {
             Rejection::new(response::NO_PERMISSION, "brokerConfigPath cannot change at run time").into()
         );
     }
-    let Some(settings) = without_fixed(settings, &FIXED) else { return Ok(Frame::ok()) };
     let request = UpdateSettingsRequest { settings, group: call.broker_group().to_owned() };
     call.admin().update_settings(&call.cx, &request).await?;
     Ok(Frame::ok())

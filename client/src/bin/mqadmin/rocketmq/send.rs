@@ -38,8 +38,7 @@ pub(crate) struct SendMessage {
 
 pub(super) async fn run(options: &GlobalOptions, arguments: SendMessage) -> CliResult {
     let SendMessage { topic, namespace, body, keys, tag, message_group, broker_group, queue } = arguments;
-    let producer =
-        options.client()?.producer().timeout(options.message_timeout()).compression(false).build()?;
+    let producer = options.producer()?.timeout(options.message_timeout()).build()?;
     let mut message = Message::new(topic.clone(), body).namespace(namespace.clone());
     message = keys.iter().flat_map(|keys| keys.split_whitespace()).fold(message, Message::key);
     message = tag.into_iter().fold(message, Message::tag);
