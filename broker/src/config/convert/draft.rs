@@ -37,8 +37,9 @@ pub(super) struct Draft {
 impl Draft {
     pub(super) fn new(properties: Vec<Property>) -> Self {
         let mut draft = Self::default();
-        for property in properties {
+        for mut property in properties {
             let line = property.line;
+            draft.remove_remark(&mut property);
             if let Some(earlier) = draft.unread.insert(property.key.clone(), property) {
                 let (key, first) = (shown(&earlier.key), earlier.line);
                 draft
@@ -47,6 +48,18 @@ impl Draft {
             }
         }
         draft
+    }
+
+    /// Java has no comments after a value, but people write them. No value that is converted can contain a `#`.
+    fn remove_remark(&mut self, Property { line, key, value }: &mut Property) {
+        let Some((before, _)) = value.split_once('#') else { return };
+        *value = before.trim_end().to_owned();
+        if keys::explain(key).is_some_and(|explanation| explanation.is_converted) {
+            self.warnings.push(format!(
+                "line {line}: {key} is read without the text from its #. RocketMQ takes that for part of the value, so \
+                 check which value was in effect"
+            ));
+        }
     }
 
     /// Returns a key's value, unless it is missing or empty, and leaves the key to be explained.

@@ -104,13 +104,24 @@ fn name_servers(draft: &mut Draft) {
     draft.set("name.members", addresses, "namesrvAddr. These must be RaftMQ's name servers, not RocketMQ's.");
 }
 
+/// Returns a line of the file that a broker without replicas would not have.
+fn sign_of_replicas(draft: &Draft) -> Option<String> {
+    let alone = [
+        ("brokerId", "0"),
+        ("brokerRole", "ASYNC_MASTER"),
+        ("enableControllerMode", "false"),
+        ("totalReplicas", "1"),
+    ];
+    alone.into_iter().find_map(|(key, usual)| {
+        let value = draft.peek(key).filter(|value| !value.eq_ignore_ascii_case(usual))?;
+        Some(format!("`{key} = {}`", shown(value)))
+    })
+}
+
 /// Returns the Raft port.
 fn master_or_slave(draft: &mut Draft, own: &Own) -> u16 {
-    let (id, role) = (draft.take("brokerId"), draft.take("brokerRole"));
-    let has_replicas = id.as_deref().is_some_and(|id| id != "0")
-        || role.is_some_and(|role| !role.eq_ignore_ascii_case("ASYNC_MASTER"))
-        || draft.peek("enableControllerMode").is_some_and(|value| parse_flag(value) != Ok(false))
-        || draft.peek("totalReplicas").is_some_and(|count| count != "1");
+    let sign_of_replicas = sign_of_replicas(draft);
+    let (id, _) = (draft.take("brokerId"), draft.take("brokerRole"));
     // With a controller, the file does not tell the members apart.
     let id = id.map_or(Some(0), |id| id.parse::<u64>().ok());
     let id =
@@ -136,13 +147,12 @@ fn master_or_slave(draft: &mut Draft, own: &Own) -> u16 {
     let private = host(draft, "brokerIP2").unwrap_or_else(|| public.clone());
     let (api, client) = (format!("{public}:{}", own.api_port), format!("{public}:{CLIENT_PORT}"));
     let mut members = vec![member(&node, &format!("{private}:{raft_port}"), &api, &client)];
-    if has_replicas {
+    if let Some(sign) = sign_of_replicas {
         members.push(member("<other-node>", "<other-host>:10912", "<other-host>:10911", "<other-host>:8081"));
-        draft.tasks.push(
-            "replace the member <other-node> with the group's other brokers, which the file does not name. All need the \
-             same list in the same order. Use three brokers, or two and a witness"
-                .to_owned(),
-        );
+        draft.tasks.push(format!(
+            "replace the member <other-node> with the group's other brokers, which {sign} implies and the file does not \
+             name. All need the same list in the same order. Use three brokers, or two and a witness"
+        ));
     } else {
         draft.warnings.push(
             "the broker group has one member, so nothing is replicated. If this master has slaves, add them to \

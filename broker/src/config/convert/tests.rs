@@ -49,6 +49,34 @@ fn what_applications_observe_carries_over() {
 }
 
 #[test]
+fn large_messages_and_ignored_namespaces_carry_over() {
+    let draft = draft(&format!("{MASTER}maxMessageSize=8388608"));
+    let config = load(&draft).expect("valid");
+    assert_eq!((draft.tasks.len(), config.limits.body_bytes_max), (0, 8 << 20));
+    assert!(config.ignore_namespaces && config.warnings("").is_empty());
+}
+
+#[test]
+fn remark_after_a_value_is_removed_with_a_warning() {
+    let lines = "brokerId = 0 # master\nbrokerRole=ASYNC_MASTER\t#\u{4e3b}\nfileReservedTime=48#hours\ntraceOn=true # x";
+    let draft = draft(&format!("{MASTER}{lines}"));
+    let config = load(&draft).expect("valid");
+    assert_eq!(draft.tasks, [""; 0]);
+    assert_eq!((&*config.node, config.broker.group[0].members.len()), ("broker-a-0", 1));
+    assert_eq!(config.retention.file_reserved_s, 48 * 3_600);
+    let about_lines = Vec::from_iter(draft.warnings.iter().filter(|text| text.starts_with("line ")));
+    assert!(about_lines.len() == 3 && about_lines[0].starts_with("line 4: brokerId "), "{about_lines:?}");
+}
+
+#[test]
+fn task_names_the_line_that_implies_replicas() {
+    for line in ["brokerId = 0;", "brokerRole = SYNC_MASTER", "totalReplicas = 3"] {
+        let tasks = draft(&format!("{MASTER}{line}")).tasks;
+        assert!(tasks.iter().any(|task| task.contains(line)), "{tasks:?}");
+    }
+}
+
+#[test]
 fn dropped_key_is_a_warning_if_its_value_is_observable() {
     let is_dropped = |line: &str| {
         draft(&format!("{MASTER}{line}")).warnings.iter().any(|text| text.contains("is dropped"))
@@ -133,7 +161,7 @@ fn incomplete_result_has_a_task_and_does_not_load() {
         "brokerRole=SLAVE",
         "messageDelayLevel=1s 5",
         "brokerName=a b",
-        "maxMessageSize=8388608",
+        "maxMessageSize=8388609",
         "deleteWhen=25",
     ] {
         let draft = draft(&format!("{MASTER}{line}"));

@@ -59,6 +59,7 @@ pub(super) fn convert(draft: &mut Draft, offset: Option<Offset>) {
         let comment = "On a full disk, RocketMQ by default deletes unconsumed messages (\"delete\"). This rejects sends.";
         draft.set("retention.when_full", "refuse", comment);
     }
+    draft.set("ignore_namespaces", true, "RocketMQ ignores the namespaces of gRPC clients.");
     raise_delay_limit(draft);
     for (mut source, default, key, kind) in SETTINGS {
         // The spelling of early 4.x releases.
