@@ -204,7 +204,7 @@ pub fn topic(name: &str) -> Result<(), Invalid> {
     let derived = name.starts_with(RETRY_PREFIX) || name.starts_with(DEAD_LETTER_PREFIX);
     let limit = if derived { DERIVED_TOPIC_LIMIT } else { TOPIC_LIMIT };
     resource_name(Field::Topic, name, limit)?;
-    if SYSTEM_TOPICS.contains(&name) || name.starts_with(SYSTEM_TOPIC_PREFIX) {
+    if is_reserved_topic(name) {
         return Err(Invalid::new(Field::Topic, name, Problem::Reserved));
     }
     Ok(())
@@ -213,9 +213,21 @@ pub fn topic(name: &str) -> Result<(), Invalid> {
 /// Checks the name of a subscription group.
 pub fn group(name: &str) -> Result<(), Invalid> {
     resource_name(Field::Group, name, GROUP_LIMIT)?;
-    let system =
-        SYSTEM_GROUPS.contains(&name) || SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    if system { Err(Invalid::new(Field::Group, name, Problem::Reserved)) } else { Ok(()) }
+    if is_reserved_group(name) { Err(Invalid::new(Field::Group, name, Problem::Reserved)) } else { Ok(()) }
+}
+
+/// Returns whether RocketMQ reserves a topic name. Its brokers also create such names that are otherwise invalid.
+#[doc(hidden)]
+#[must_use]
+pub fn is_reserved_topic(name: &str) -> bool {
+    SYSTEM_TOPICS.contains(&name) || name.starts_with(SYSTEM_TOPIC_PREFIX)
+}
+
+/// Like [`is_reserved_topic`], for a group.
+#[doc(hidden)]
+#[must_use]
+pub fn is_reserved_group(name: &str) -> bool {
+    SYSTEM_GROUPS.contains(&name) || SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Checks a namespace; empty means none. `%` is forbidden because it separates namespace and name in keys.

@@ -44,6 +44,71 @@ fn metadata_and_rocketmq_commands() {
     check_message_commands(&cluster);
     check_settings_commands(&cluster);
     check_retention(&cluster);
+    check_setup_script(&cluster);
+    check_directories_of_two_brokers(&cluster);
+}
+
+fn check_setup_script(cluster: &Cluster) {
+    for topic in ["%RETRY%five", "%DLQ%five"] {
+        let settings = || copies(cluster, topic, &["queues", "permission"]);
+        let run = |command: &str| cluster.admin(&format!("{command} -c local -t {topic}")).run();
+        run("updateTopic");
+        assert_eq!(settings(), json!([[1, 6], [1, 6]]));
+        run("updateTopic -r 2 -w 2");
+        run("updateTopicPerm -p 2");
+        assert_eq!(settings(), json!([[2, 2], [2, 2]]));
+        let list = json!([{ "topicName": topic, "readQueueNums": 3, "writeQueueNums": 3, "perm": 6 }]);
+        cluster.admin("updateTopicList -c local -f -").write_stdin(list.to_string()).run();
+        assert_eq!(settings(), json!([[3, 6], [3, 6]]));
+        run("deleteTopic");
+        assert_eq!(settings(), json!([]));
+    }
+    cluster
+        .admin("updateSubGroupList -c local -f -")
+        .write_stdin(r#"[{"groupName":"six"}]"#)
+        .exits(0, "1 created");
+    cluster
+        .admin("updateBrokerConfig -c local -k enablePropertyFilter -v true")
+        .exits(0, "enablePropertyFilter = true");
+    cluster.admin("updateBrokerConfig -c local -k timerWheelEnable -v false").exits(2, "timerWheelEnable");
+}
+
+fn check_directories_of_two_brokers(cluster: &Cluster) {
+    let [first, second] =
+        [("store-a", 4, 16, "json"), ("store-b", 8, 3, "json.bak")].map(|(name, queues, retries, suffix)| {
+            let config = cluster.scratch(name).join("config");
+            std::fs::create_dir_all(&config).expect("a directory");
+            let topic = json!({ "perm": 6, "readQueueNums": queues, "writeQueueNums": queues });
+            let group = json!({ "retryMaxTimes": retries, "consumeMessageOrderly": retries == 3 });
+            for (file, json) in [
+                (format!("topics.{suffix}"), json!({ "topicConfigTable": { "both": topic } })),
+                (
+                    "subscriptionGroup.json".to_owned(),
+                    json!({ "subscriptionGroupTable": { "seven": group } }),
+                ),
+                (
+                    "consumerOffset.json".to_owned(),
+                    json!({ "dataVersion": { "counter": 1 }, "offsetTable": {} }),
+                ),
+                ("messageRequestMode.json".to_owned(), json!({ "messageRequestModeMap": { "both": {} } })),
+            ] {
+                write(config.join(file), &json.to_string());
+            }
+            config
+        });
+    let report = cluster.admin("importMetadata").arg(&first).arg(cluster.scratch("store-b")).json();
+    assert_eq!(copies(cluster, "both", &["queues", "write_queues"]), json!([[8, 8], [8, 8]]));
+    assert_eq!(report["items"][0]["warnings"][1], "the files differ in writeQueueNums: 4 and 8 become 8");
+    let group = cluster.admin("getConsumerConfig -g seven").json();
+    assert_eq!((&group[0]["max_attempts"], &group[0]["ordered"]), (&json!(17), &json!(true)));
+    let warnings = array(&report["warnings"]);
+    assert!(
+        warnings.len() == 2 && warnings[1].to_string().contains("messageRequestMode.json is not imported"),
+        "{report}"
+    );
+    cluster.admin("importMetadata").arg(second.join("consumerOffset.json")).exits(2, "no file defines");
+    std::fs::create_dir_all(cluster.scratch("rocks").join("rdb")).expect("a directory");
+    cluster.admin("importMetadata").arg(cluster.scratch("rocks")).exits(2, "RocksDB");
 }
 
 fn check_retention(cluster: &Cluster) {

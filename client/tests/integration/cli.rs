@@ -166,7 +166,7 @@ fn retention_that_a_broker_ignores_fails_the_command() {
     let mock = MockCluster::start();
     for (arguments, reason) in [
         (["topic", "create", "-t", "t1", "--retention", "500ms"], "1s to 3650d"),
-        (["topic", "create", "-t", "%DLQ%g", "--queues", "2"], "--retention"),
+        (["topic", "create", "-t", "%DLQ%g", "--type", "FIFO"], "are NORMAL"),
         (["topic", "create", "-t", "t1", "--retention", "12h"], "feature level 13"),
     ] {
         let output = run(&mock, &arguments);

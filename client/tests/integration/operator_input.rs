@@ -179,6 +179,31 @@ fn tables_saved_by_spreadsheets_are_read() {
 }
 
 #[test]
+fn last_row_of_a_table_is_skipped_if_it_holds_the_sums() {
+    let mock = MockCluster::with_nodes(1);
+    for (rows, expected) in [
+        ("Total\t\t1,200\n\t\t\n", "a b"),
+        ("\t\t1200\tTOTAL:\n", "a b"),
+        ("Total\t\t8\n", "Total a b"),
+        ("Total\n", "Total a b"),
+        ("c\t\t1\tTotal\n", "a b c"),
+    ] {
+        let table = input(format!("name\ttype\tqueues\tnote\na\t\t1000\nb\tFIFO\t200\n{rows}"));
+        let printed = expect(mqadmin(&mock, "topic create --from -").stdin(table), 0, "created");
+        assert_eq!(printed.contains("-:4: skipped"), expected == "a b", "{printed}");
+        let mut names = Vec::from_iter(mock.state.lock().topics.drain(..).map(|topic| topic.name));
+        names.sort();
+        assert_eq!(names.join(" "), expected, "{rows:?}");
+    }
+    for rows in ["a\t\t4\nTotal\t\t4\nb\t\t4\n", "c\t\t4\nTotal\tNORMAL\t4\n"] {
+        let table = input(format!("name\ttype\tqueues\n{rows}"));
+        expect(mqadmin(&mock, "topic create --from -").stdin(table), 0, "Total");
+    }
+    let table = input("name\tmax_attempts\ng\t3\nh\t4\nTotal\t7\n");
+    expect(mqadmin(&mock, "group create --from -").stdin(table), 0, "-:4: skipped");
+}
+
+#[test]
 fn an_invalid_table_creates_nothing() {
     let mock = MockCluster::with_nodes(1);
     for (kind, table, reason) in [
@@ -188,7 +213,7 @@ fn an_invalid_table_creates_nothing() {
         ("topic", "name\ttype\tType\na\tFIFO\tDELAY\n", ":1: duplicate column"),
         ("topic", "name\na\nb\tFIFO\n", ":3: \"FIFO\" is in column 2"),
         ("topic", "name\na\n# comment\nb c\n", ":4: name"),
-        ("topic", "name\na\n%DLQ%g\n", ":3: name"),
+        ("topic", "name\ttype\na\n%DLQ%g\tFIFO\n", ":3: name"),
         ("topic", "name\tqueues\na\t1\nb\t1025\n", ":3: queues"),
         ("topic", "name\tqueues\na\t1\na\t2\n", "already on line 2"),
         ("group", "name\tmax_attempts\na\t1\nb\t0\n", ":3: max_attempts"),

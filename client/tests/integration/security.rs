@@ -257,6 +257,28 @@ accounts:
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "a test's input, not a file of the store")]
+fn import_reads_all_files_of_a_conf_directory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::create_dir_all(dir.path().join("conf/acl/team")).expect("writable");
+    for (name, text) in [
+        ("plain_acl.yml", PLAIN_ACL),
+        ("tools.yml", "accessKey: root"),
+        ("acl/empty.yml", ""),
+        ("acl/team/more.yaml", "accounts: [{accessKey: shop, secretKey: other, admin: true}]"),
+    ] {
+        std::fs::write(dir.path().join("conf").join(name), text).expect("writable");
+    }
+    let import = |path: &str| mqadmin(dir.path(), &format!("importAcl {path} --dry-run"), 0);
+    let text = import("conf");
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words.contains("shop Super") && words.contains("ops Normal"), "{text}");
+    assert!(text.contains("conf: plain_acl.yml: shop is not imported"), "{text}");
+    assert!(!import("conf/acl").contains("ops"));
+    assert!(import("conf/plain_acl.yml").contains("conf/acl/team/more.yaml is not imported"));
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "a test's input, not a file of the store")]
 fn import_keeps_the_decisions_of_rocketmq_4() {
     let (mock, dir) = (secured(), tempfile::tempdir().expect("a directory"));
     let import = |text: &str, option: &str, code| {

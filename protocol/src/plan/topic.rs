@@ -121,7 +121,9 @@ pub fn plan_topic(cluster: &Inventory, spec: &TopicSpec, scope: &Scope) -> Resul
     // A broker fills in unset settings from the copies it knows, which can include one that was just deleted.
     if copies.is_empty() && unseen.is_empty() && !cluster.is_partial {
         spec.topic.message_type.get_or_insert(MessageType::Normal as u32);
-        spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(DEFAULT_QUEUES));
+        // A retry or dead-letter topic that is created on demand has one queue.
+        let default = if is_derived(&name.1) { 1 } else { DEFAULT_QUEUES };
+        spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(default));
     }
     let targets = topic_targets(cluster, &spec, scope)?;
     if spec.topic.create_only && copies.iter().any(|(group, _)| targets.iter().any(|target| target == group))

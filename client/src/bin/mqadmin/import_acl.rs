@@ -3,7 +3,7 @@
 mod file;
 mod rules;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mq_protocol::cluster::acl_change::{Change, CreateUser, PutRules, UpdateUser};
@@ -16,10 +16,15 @@ use crate::{input, output, users};
 
 /// The size limit of a request to the name servers.
 const FILE_BYTES_MAX: usize = 4 << 20;
+const MAIN_FILE: &str = "plain_acl.yml";
+/// The directory next to [`MAIN_FILE`] whose files RocketMQ also reads.
+const DIRECTORY: &str = "acl";
+/// Ends a loop of links.
+const DEPTH_MAX: usize = 8;
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportAcl {
-    /// The plain_acl.yml, or `-` for standard input
+    /// The plain_acl.yml, RocketMQ's conf or conf/acl directory, or `-` for standard input
     file: PathBuf,
     /// Print the users and rules without contacting a server
     #[arg(long)]
@@ -27,9 +32,14 @@ pub(crate) struct ImportAcl {
 }
 
 pub(crate) async fn run(options: &GlobalOptions, arguments: &ImportAcl) -> CliResult {
-    let (name, text) = (arguments.file.display(), input::read_text(&arguments.file, FILE_BYTES_MAX)?);
+    let (path, name) = (&arguments.file, arguments.file.display());
     let file::Import { mut users, warnings } =
-        file::parse(&text).map_err(|problem| CliError::usage(format!("{name}: {problem}")))?;
+        if path.is_dir() { read_directory(path)? } else { read_single(path)? };
+    if users.is_empty() {
+        let problem =
+            if path.is_dir() { "no file in the directory has accounts" } else { "the file has no accounts" };
+        return Err(CliError::usage(format!("{name}: {problem}")));
+    }
     warnings.iter().for_each(|warning| output::warning(format!("{name}: {warning}")));
     let (mut changed, mut replaced) = (false, Vec::new());
     if !arguments.dry_run {
@@ -60,6 +70,70 @@ pub(crate) async fn run(options: &GlobalOptions, arguments: &ImportAcl) -> CliRe
     }
     replaced.iter().try_for_each(|name| output::line(format!("replaced the existing user {name}")))?;
     output::line(format!("users imported: {}", users.len()))
+}
+
+fn read(path: &Path) -> CliResult<file::Import> {
+    let text = input::read_text(path, FILE_BYTES_MAX)?;
+    file::parse(&text).map_err(|problem| CliError::usage(format!("{}: {problem}", path.display())))
+}
+
+/// Reads one file, and warns of the others that RocketMQ would read with it.
+fn read_single(path: &Path) -> CliResult<file::Import> {
+    let mut import = read(path)?;
+    if path.ends_with(MAIN_FILE) {
+        let others = yaml_files(&path.with_file_name(DIRECTORY), DEPTH_MAX).unwrap_or_default();
+        let warning = |other: &PathBuf| {
+            format!("{} is not imported; name RocketMQ's conf directory instead", other.display())
+        };
+        import.warnings.extend(others.iter().map(warning));
+    }
+    Ok(import)
+}
+
+/// Reads the files that RocketMQ would. As there, the first account of a name counts, and the main file comes last.
+fn read_directory(directory: &Path) -> CliResult<file::Import> {
+    let is_inner = directory.ends_with(DIRECTORY) && !directory.join(DIRECTORY).is_dir();
+    let mut paths =
+        yaml_files(&if is_inner { directory.to_owned() } else { directory.join(DIRECTORY) }, DEPTH_MAX)?;
+    paths.extend(Some(directory.join(MAIN_FILE)).filter(|main| !is_inner && main.exists()));
+    let mut all = file::Import::default();
+    for path in paths {
+        let (found, name) = (read(&path)?, path.strip_prefix(directory).unwrap_or(&path).display());
+        all.warnings.extend(found.warnings.iter().map(|warning| format!("{name}: {warning}")));
+        for user in found.users {
+            match all.users.iter().find(|earlier| earlier.name == user.name) {
+                None => all.users.push(user),
+                Some(earlier) if *earlier == user => {}
+                Some(_) => all
+                    .warnings
+                    .push(format!("{name}: {} is not imported, because an earlier file has it", user.name)),
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Lists the YAML files below a directory in order, except hidden ones and the credentials of RocketMQ's tools.
+fn yaml_files(directory: &Path, depth: usize) -> CliResult<Vec<PathBuf>> {
+    if depth == 0 || !directory.is_dir() {
+        return Ok(Vec::new());
+    }
+    let listed = directory.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> =
+        listed.map_err(|error| CliError::usage(format!("{}: {error}", directory.display())))?;
+    paths.sort();
+    let mut files = Vec::new();
+    for path in paths {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        if name.starts_with('.') || name == "tools.yml" {
+            continue;
+        }
+        match path.extension().is_some_and(|extension| extension == "yml" || extension == "yaml") {
+            true => files.push(path),
+            false => files.extend(yaml_files(&path, depth - 1)?),
+        }
+    }
+    Ok(files)
 }
 
 fn changes(user: &User) -> impl Iterator<Item = AclChange> {

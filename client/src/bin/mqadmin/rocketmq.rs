@@ -7,6 +7,7 @@ mod permission;
 mod print;
 mod send;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -37,6 +38,9 @@ pub(crate) enum RocketMqCommand {
     /// RocketMQ-style equivalent of `topic create`
     #[command(name = "updateTopic")]
     UpdateTopic(UpdateTopic),
+    /// Create and update the topics in a JSON list, as importMetadata does
+    #[command(name = "updateTopicList")]
+    UpdateTopicList(UpdateList),
     /// RocketMQ-style equivalent of `topic list`
     #[command(name = "topicList")]
     TopicList(TopicList),
@@ -82,6 +86,9 @@ pub(crate) enum RocketMqCommand {
     /// RocketMQ-style equivalent of `group create`
     #[command(name = "updateSubGroup")]
     UpdateSubGroup(UpdateSubGroup),
+    /// Create and update the consumer groups in a JSON list, as importMetadata does
+    #[command(name = "updateSubGroupList")]
+    UpdateSubGroupList(UpdateList),
     /// RocketMQ-style equivalent of `group delete`
     #[command(name = "deleteSubGroup")]
     DeleteSubGroup(GroupTarget),
@@ -154,6 +161,8 @@ impl RocketMqCommand {
     pub(crate) fn broker_address(&self) -> Option<&str> {
         match self {
             Self::UpdateTopic(UpdateTopic { target, .. })
+            | Self::UpdateTopicList(UpdateList { target, .. })
+            | Self::UpdateSubGroupList(UpdateList { target, .. })
             | Self::TopicList(TopicList { target, .. })
             | Self::UpdateTopicPerm(UpdateTopicPerm { target, .. })
             | Self::ExportMetadata(Export { target, .. })
@@ -235,6 +244,15 @@ pub(crate) struct UpdateTopic {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct UpdateList {
+    #[command(flatten)]
+    target: Target,
+    /// The file, or `-` for standard input
+    #[arg(short = 'f', long = "filename", value_name = "FILE")]
+    file: PathBuf,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct TopicList {
     #[command(flatten)]
     target: Target,
@@ -296,6 +314,9 @@ pub(crate) async fn run(options: GlobalOptions, command: RocketMqCommand) -> Cli
     use RocketMqCommand as Command;
     match command {
         Command::UpdateTopic(update) => topics::run_create(&options, update.translate()?).await,
+        Command::UpdateTopicList(list) | Command::UpdateSubGroupList(list) => {
+            import::run(&options, &Import::of(vec![list.file])).await
+        }
         Command::TopicList(list) if list.with_consumers => listings::topic_consumers(&options).await,
         Command::TopicList(_) => topics::list(&options).await,
         Command::UpdateTopicPerm(update) => permission::update_topic(&options, update).await,

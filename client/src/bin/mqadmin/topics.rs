@@ -112,7 +112,7 @@ pub(crate) fn queue_count(text: &str) -> Result<u32, String> {
 }
 
 pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> CliResult {
-    let mut specs = specs(&create)?;
+    let specs = specs(&create)?;
     for spec in specs.iter().filter(|spec| spec.topic.message_type == Some(MessageType::Lite as u32)) {
         let name = &spec.topic.name;
         output::warning(format!(
@@ -121,12 +121,10 @@ pub(crate) async fn run_create(options: &GlobalOptions, create: CreateTopic) -> 
     }
     let (groups, scope) =
         (options.all_broker_groups(&create.broker_groups).await?, options.scope(&create.broker_groups));
-    if let [spec] = &mut specs[..]
+    if let [spec] = &specs[..]
         && is_derived(&spec.topic.name)
         && copies(&groups, &spec.topic.namespace, &spec.topic.name).await.require_any()?.found.is_empty()
     {
-        // A broker group that creates it on demand gives it one queue.
-        spec.topic.queues.get_or_insert(spec.read_queues.unwrap_or(1));
         warn_without_owner(&groups, &spec.topic).await;
     }
     let progress = Progress::with_total("updating topics", specs.len() as u64);
@@ -146,13 +144,13 @@ async fn warn_without_owner(groups: &BrokerGroups, topic: &PutTopicRequest) {
     }
 }
 
-fn check_name(name: &str) -> Result<(), String> {
-    if is_derived(name) {
-        return Err(format!(
-            "{name:?} is reserved for retry and dead-letter topics; to set its retention, use --topic with --retention"
-        ));
+/// Checks a name, and that a topic of this name can have the type.
+pub(crate) fn check_name(name: &str, message_type: Option<u32>) -> Result<(), String> {
+    names::topic(name).map_err(|error| error.to_string())?;
+    match message_type.filter(|kind| *kind != MessageType::Normal as u32 && is_derived(name)) {
+        Some(kind) => Err(format!("retry and dead-letter topics are NORMAL, got {}", topic_type::name(kind))),
+        None => Ok(()),
     }
-    names::topic(name).map_err(|error| error.to_string())
 }
 
 fn specs(create: &CreateTopic) -> CliResult<Vec<TopicSpec>> {
@@ -169,18 +167,16 @@ fn specs(create: &CreateTopic) -> CliResult<Vec<TopicSpec>> {
         allow_several_broker_groups: create.allow_several_broker_groups,
     };
     let Some(path) = &create.from else {
-        match base.retention_s {
-            Some(_) => names::topic(&base.name).map_err(CliError::usage)?,
-            None => check_name(&base.name).map_err(CliError::usage)?,
-        }
+        check_name(&base.name, base.message_type).map_err(CliError::usage)?;
         return Ok(vec![TopicSpec { read_queues: create.read_queues, ..base.into() }]);
     };
     tsv::read(path, &["name", "type", "queues", "retention"], |row| {
-        row.parse("name", check_name)?;
+        let message_type = row.parse("type", message_type)?.or(base.message_type);
+        row.parse("name", |name| check_name(name, message_type))?;
         Ok(TopicSpec::from(PutTopicRequest {
             name: row.name()?.to_owned(),
             queues: row.parse("queues", queue_count)?.or(base.queues),
-            message_type: row.parse("type", message_type)?.or(base.message_type),
+            message_type,
             retention_s: row.parse("retention", topic_retention::parse)?.or(base.retention_s),
             ..base.clone()
         }))

@@ -10,6 +10,8 @@ use crate::output;
 
 /// Columns that hold free text for human readers, like any column whose heading starts with `#`.
 const COMMENT_COLUMNS: [&str; 6] = ["comment", "description", "note", "notes", "owner", "used_by"];
+/// What spreadsheets call a row of sums, in English and Chinese.
+const TOTAL_LABELS: [&str; 6] = ["total", "totals", "grand total", "合计", "总计", "汇总"];
 const ROWS_MAX: usize = 1_000_000;
 
 /// The non-empty cells of one row, by column.
@@ -30,37 +32,27 @@ impl Row<'_> {
     }
 }
 
-/// Reads and validates a whole table with the `known` columns. Skips empty rows and lines that start with `#`.
+/// Reads and validates a whole table with the `known` columns. Skips empty rows, lines that start with `#`, and a last row
+/// of sums.
 pub(crate) fn read<T: PartialEq>(
     path: &Path,
     known: &[&str],
     parse_row: impl Fn(&Row<'_>) -> Result<T, String>,
 ) -> CliResult<Vec<T>> {
-    let mut heading: Option<Vec<String>> = None;
-    let mut rows = Vec::new();
-    let mut first_use = HashMap::new();
-    for (number, line) in (1_usize..).zip(Lines::open(path)?) {
+    let Table { columns, mut lines } = Table::read(path, known)?;
+    if let Some(((number, last), above)) = lines.split_last()
+        && is_total(&columns, known, last, above)
+    {
+        output::warning(format!(
+            "{}:{number}: skipped, because it holds the sums of the rows above",
+            path.display()
+        ));
+        lines.pop();
+    }
+    let (mut rows, mut first_use) = (Vec::new(), HashMap::new());
+    for (number, line) in &lines {
         let invalid = |reason: String| CliError::usage(format!("{}:{number}: {reason}", path.display()));
-        let line = line.map_err(CliError::usage)?;
-        let cells: Vec<_> = line.split('\t').map(unquote).collect();
-        let first_column = heading.as_ref().and_then(|columns| columns.first());
-        if line.starts_with('#') && cells.len() > 1 && first_column.is_some_and(|column| is_comment(column)) {
-            output::warning(format!(
-                "{}:{number}: skipped as a comment, because the row starts with #",
-                path.display()
-            ));
-        }
-        if line.starts_with('#') || cells.iter().all(|cell| cell.is_empty()) {
-            continue;
-        }
-        let Some(columns) = &heading else {
-            heading = Some(parse_heading(&cells, known).map_err(invalid)?);
-            continue;
-        };
-        if rows.len() == ROWS_MAX {
-            return Err(invalid(format!("a table is limited to {ROWS_MAX} rows")));
-        }
-        let row = label_cells(columns, &cells).map_err(invalid)?;
+        let row = label_cells(&columns, &cells(line)).map_err(invalid)?;
         let name = row.name().map_err(invalid)?;
         let parsed = parse_row(&row).map_err(invalid)?;
         let (index, first_line) = *first_use.entry(name.to_owned()).or_insert((rows.len(), number));
@@ -72,13 +64,76 @@ pub(crate) fn read<T: PartialEq>(
             }
         }
     }
-    if heading.is_none() {
-        return Err(CliError::usage(format!("{}: no heading", path.display())));
-    }
     if rows.is_empty() {
         output::warning(format!("{}: the table has no rows", path.display()));
     }
     Ok(rows)
+}
+
+/// The heading, and the lines that have a row, with their numbers.
+struct Table {
+    columns: Vec<String>,
+    lines: Vec<(usize, String)>,
+}
+
+impl Table {
+    fn read(path: &Path, known: &[&str]) -> CliResult<Self> {
+        let (mut heading, mut lines) = (None::<Vec<String>>, Vec::new());
+        for (number, line) in (1_usize..).zip(Lines::open(path)?) {
+            let invalid = |reason: String| CliError::usage(format!("{}:{number}: {reason}", path.display()));
+            let line = line.map_err(CliError::usage)?;
+            let cells = cells(&line);
+            let first_column = heading.as_ref().and_then(|columns| columns.first());
+            if line.starts_with('#')
+                && cells.len() > 1
+                && first_column.is_some_and(|column| is_comment(column))
+            {
+                output::warning(format!(
+                    "{}:{number}: skipped as a comment, because the row starts with #",
+                    path.display()
+                ));
+            }
+            if line.starts_with('#') || cells.iter().all(|cell| cell.is_empty()) {
+                continue;
+            }
+            if heading.is_none() {
+                heading = Some(parse_heading(&cells, known).map_err(invalid)?);
+            } else if lines.len() == ROWS_MAX {
+                return Err(invalid(format!("a table is limited to {ROWS_MAX} rows")));
+            } else {
+                lines.push((number, line));
+            }
+        }
+        let columns = heading.ok_or_else(|| CliError::usage(format!("{}: no heading", path.display())))?;
+        Ok(Self { columns, lines })
+    }
+}
+
+/// Returns whether a line has a label such as `Total`, at least one sum of the lines above, and no other setting.
+fn is_total(columns: &[String], known: &[&str], line: &str, above: &[(usize, String)]) -> bool {
+    // A large sum may have thousands separators.
+    let value = |cell: &str| cell.replace([',', '.', ' ', '\u{a0}', '\u{202f}'], "").parse::<u64>().ok();
+    let sum = |index: usize| {
+        above
+            .iter()
+            .filter_map(|(_, line)| value(cells(line).get(index).copied()?))
+            .reduce(u64::saturating_add)
+    };
+    let (mut has_label, mut has_sum) = (false, false);
+    for (index, (column, cell)) in columns.iter().zip(cells(line)).enumerate() {
+        if TOTAL_LABELS.contains(&cell.trim_end_matches([':', '：']).to_lowercase().as_str()) {
+            has_label = true;
+        } else if value(cell).is_some_and(|number| sum(index) == Some(number)) {
+            has_sum = true;
+        } else if !cell.is_empty() && known.contains(&column.as_str()) {
+            return false;
+        }
+    }
+    has_label && has_sum
+}
+
+fn cells(line: &str) -> Vec<&str> {
+    line.split('\t').map(unquote).collect()
 }
 
 /// No valid value contains a quote, tab or line break, so enclosing quotes can simply be removed.

@@ -66,7 +66,7 @@ pub(super) fn parse(text: &str) -> Result<Import, String> {
         let user = import.user(account)?;
         import.users.push(user);
     }
-    if import.users.is_empty() { Err("the file has no accounts".to_owned()) } else { Ok(import) }
+    Ok(import)
 }
 
 impl Import {

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use mq_protocol::cluster::{ExponentialPolicy, SubscriptionGroupInfo, TopicInfo};
 use mq_protocol::internal::topic_retention;
-use mq_protocol::plan::{Inventory, READ, WRITE, placement_of};
+use mq_protocol::plan::{Inventory, READ, WRITE, is_derived, placement_of};
 use mq_protocol::topic_type;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::backoff::{self, Backoff};
-use super::{ConsumerGroup, Copies, Definitions, Item, Layout, Name, Queues, Settings, Topic};
+use super::{ConsumerGroup, Copies, Definitions, Exclusion, Item, Layout, Name, Queues, Settings, Topic};
 use crate::topics::message_type;
 
 pub(super) const FORMAT: &str = "raftmq-metadata";
@@ -207,8 +207,14 @@ pub(super) fn read(root: Value) -> Result<Definitions, String> {
         ));
     }
     let document: Document<Value, Value> = serde_json::from_value(root).map_err(|error| error.to_string())?;
+    let mut topics = items("topics", document.topics, TopicEntry::definition)?;
+    for Item { name, definition, .. } in &mut topics {
+        if is_derived(&name.1) && !definition.as_ref().is_ok_and(|topic| topic.retention_s.is_some()) {
+            *definition = Err(Exclusion::derived());
+        }
+    }
     Ok(Definitions {
-        topics: items("topics", document.topics, TopicEntry::definition)?,
+        topics,
         consumer_groups: items("consumer_groups", document.consumer_groups, GroupEntry::definition)?,
         warnings: Vec::new(),
     })

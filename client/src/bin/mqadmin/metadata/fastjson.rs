@@ -17,14 +17,16 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
 /// Follows a reference such as `{"$ref": "$.topicConfigTable.a\\-b.attributes"}`. Any other value is returned as it is.
 fn resolve<'a>(root: &'a Value, value: &'a Value) -> Result<&'a Value, String> {
     let Some(path) = value.get("$ref").and_then(Value::as_str) else { return Ok(value) };
-    let mut pointer = String::new();
+    let (mut pointer, mut is_quoted, mut is_escaped) = (String::new(), false, false);
     for c in path.trim_start_matches('$').chars() {
         match c {
             // No name of a topic or group contains one of these.
-            '\\' | '\'' | ']' => {}
-            '.' | '[' => pointer.push('/'),
+            '\\' | ']' => {}
+            '\'' => is_quoted = !is_quoted,
+            '.' | '[' if !is_quoted && !is_escaped => pointer.push('/'),
             c => pointer.push(c),
         }
+        is_escaped = c == '\\';
     }
     let target =
         root.pointer(&pointer).filter(|target| path.starts_with('$') && target.get("$ref").is_none());
@@ -131,10 +133,11 @@ mod tests {
 
     #[test]
     fn references_are_followed_once() {
-        let root = json!({ "t": { "a-b": [{ "n": 7 }] }, "loop": { "$ref": "$.loop" } });
+        let root = json!({ "t": { "a-b": [{ "n": 7 }] }, "a.b": 8, "loop": { "$ref": "$.loop" } });
         let follow = |path: &str| resolve(&root, &json!({ "$ref": path })).cloned().ok();
         assert_eq!(follow(r"$.t.a\-b[0]"), Some(json!({ "n": 7 })));
         assert_eq!(follow("$.t['a-b'][0].n"), Some(json!(7)));
+        assert_eq!([follow(r"$.a\.b"), follow("$['a.b']")], [Some(json!(8)), Some(json!(8))]);
         assert_eq!([follow("$.loop"), follow("$.x"), follow("..")], [None, None, None]);
     }
 }

@@ -52,6 +52,13 @@ pub(crate) struct Import {
     pub(super) allow_several_broker_groups: bool,
 }
 
+impl Import {
+    /// Returns the default options.
+    pub(crate) fn of(paths: Vec<PathBuf>) -> Self {
+        Self { paths, default_type: MessageType::Normal as u32, ..Self::default() }
+    }
+}
+
 fn renaming(text: &str) -> Result<(String, String), String> {
     let (old, new) = text.split_once('=').ok_or("expected OLD=NEW")?;
     Ok((old.trim().to_owned(), new.trim().to_owned()))
@@ -112,8 +119,7 @@ fn plan<'a>(
 
 /// Returns the default options and the definitions in an export of RocketMQ.
 fn of_export(export: &Value) -> CliResult<(Import, Definitions)> {
-    let import = Import { default_type: MessageType::Normal as u32, ..Import::default() };
-    Ok((import, files::validated(rocketmq::read(export).map_err(CliError::failed)?)))
+    Ok((Import::of(Vec::new()), files::validated(rocketmq::read(export).map_err(CliError::failed)?)))
 }
 
 /// Plans the import of an export of RocketMQ.

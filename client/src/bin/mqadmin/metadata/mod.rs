@@ -6,6 +6,7 @@ pub(crate) mod export;
 mod fastjson;
 mod files;
 pub(crate) mod import;
+mod merge;
 mod plan;
 mod report;
 mod rocketmq;
@@ -17,7 +18,7 @@ use mq_protocol::cluster::PutSubscriptionGroupRequest;
 use mq_protocol::plan::{GroupState, Name, Queues, display};
 
 pub(crate) use self::fastjson::expand_references;
-pub(crate) use self::report::Outcome;
+pub(crate) use self::report::{Note, Outcome};
 pub(crate) use self::rocketmq::{is_system_group, is_system_topic};
 use crate::error::CliResult;
 
@@ -29,8 +30,7 @@ type Copies<T> = BTreeMap<String, T>;
 struct Item<T> {
     name: Name,
     definition: Result<T, Exclusion>,
-    /// The settings that cannot be honoured.
-    notes: Vec<String>,
+    notes: Vec<Note>,
 }
 
 /// Why an item is not imported.
@@ -39,6 +39,12 @@ enum Exclusion {
     /// It does not belong in another cluster.
     Skipped(String),
     Invalid(String),
+}
+
+impl Exclusion {
+    fn derived() -> Self {
+        Self::Skipped("brokers create retry and dead-letter topics on demand".to_owned())
+    }
 }
 
 impl From<String> for Exclusion {

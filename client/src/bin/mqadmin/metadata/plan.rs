@@ -11,7 +11,7 @@ use std::fmt::Display;
 use mq_protocol::plan::{Inventory, Plan, PlanError, Scope, Step};
 
 use super::import::Import;
-use super::report::{Entry, Outcome};
+use super::report::{Entry, Note, Outcome};
 use super::{ConsumerGroup, Definitions, Exclusion, Item, Layout, Name, Topic};
 use crate::error::{CliError, CliResult, with_flags};
 
@@ -28,7 +28,7 @@ struct Changes {
     plan: Plan,
     /// Each change with the broker groups that it applies to.
     details: Vec<(String, Vec<String>)>,
-    notes: Vec<String>,
+    notes: Vec<Note>,
 }
 
 impl<'a> Planner<'a> {
@@ -104,7 +104,7 @@ fn entry<T>(
 
 impl Changes {
     /// Keeps the steps that change something, which are those that `describe` has a text for.
-    fn new(mut plan: Plan, mut notes: Vec<String>, describe: impl Fn(&Step) -> Option<String>) -> Self {
+    fn new(mut plan: Plan, mut notes: Vec<Note>, describe: impl Fn(&Step) -> Option<String>) -> Self {
         let mut details: Vec<(String, Vec<String>)> = Vec::new();
         plan.steps.retain(|step| {
             let Some(text) = describe(step) else { return false };
@@ -114,7 +114,7 @@ impl Changes {
             }
             true
         });
-        notes.extend(plan.warnings.iter().map(|text| with_flags(text)));
+        notes.extend(plan.warnings.iter().map(|text| Note::Adjusted(with_flags(text))));
         Self { plan, details, notes }
     }
 }

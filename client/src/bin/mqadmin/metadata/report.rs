@@ -38,6 +38,24 @@ impl Outcome {
     }
 }
 
+/// A warning about a setting that is not imported as it is.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Note {
+    /// RaftMQ lacks it.
+    Unsupported(String),
+    /// It becomes a retention, which deletes messages.
+    Retention(String),
+    /// It gets another value or applies elsewhere.
+    Adjusted(String),
+}
+
+impl Note {
+    pub(crate) fn text(&self) -> &str {
+        let (Self::Unsupported(text) | Self::Retention(text) | Self::Adjusted(text)) = self;
+        text
+    }
+}
+
 /// What happens to one topic or consumer group.
 pub(crate) struct Entry {
     pub kind: &'static str,
@@ -45,8 +63,7 @@ pub(crate) struct Entry {
     pub outcome: Outcome,
     /// What is created or changed, or why nothing is.
     pub details: Vec<String>,
-    /// The settings that cannot be honoured.
-    pub notes: Vec<String>,
+    pub notes: Vec<Note>,
     pub plan: Plan,
 }
 
@@ -67,7 +84,7 @@ pub(super) fn print(
         let item = |Entry { kind, name: (namespace, name), outcome, details, notes, .. }: &Entry| {
             json!({
                 "kind": kind, "namespace": namespace, "name": name, "result": outcome.name(), "details": details,
-                "warnings": notes,
+                "warnings": Vec::from_iter(notes.iter().map(Note::text)),
             })
         };
         let counts: Map<_, _> = Outcome::ALL
@@ -86,7 +103,10 @@ pub(super) fn print(
             display(name),
             outcome.describe(applied)
         )))?;
-        notes.iter().try_for_each(|note| output::line(printable::text(format!("  warning: {note}"))))?;
+        notes
+            .iter()
+            .map(Note::text)
+            .try_for_each(|note| output::line(printable::text(format!("  warning: {note}"))))?;
     }
     warnings.iter().for_each(output::warning);
     let counts = Outcome::ALL.map(|outcome| format!("{} {}", count(outcome), outcome.describe(applied)));

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use mq_protocol::internal::RETENTION_S_MAX;
 use mq_protocol::internal::topic_retention::HOURS_MAX;
-use mq_protocol::names::{self, Problem};
-use mq_protocol::plan::{READ, WRITE};
+use mq_protocol::names;
+use mq_protocol::plan::{READ, WRITE, is_derived};
 use mq_protocol::v2::MessageType;
 use serde_json::Value;
 
 use super::backoff::Backoff;
 use super::fastjson::{Fields, scalar, shown};
-use super::{ConsumerGroup, Definitions, Exclusion, Item, Layout, Queues, Settings, Topic};
+use super::{ConsumerGroup, Definitions, Exclusion, Item, Layout, Note, Queues, Settings, Topic};
 use crate::topic_retention::{RESERVE_TIME, parse_hours};
 use crate::topics::message_type;
 
@@ -66,6 +66,7 @@ pub(super) fn read(root: &Value) -> Result<Definitions, String> {
     for (name, value) in topics {
         found.topics.push(item(name, |notes| match own.contains(name) {
             true => Err(Exclusion::Skipped("a RocketMQ broker's own topic".to_owned())),
+            false if is_derived(name) => Err(Exclusion::derived()),
             false => topic(name, Fields::new(root, value)?, layout, notes),
         }));
     }
@@ -76,7 +77,7 @@ pub(super) fn read(root: &Value) -> Result<Definitions, String> {
     }
     if is_total {
         // The sum is above the default in nearly every group, and does not tell whether anybody set it.
-        let is_sum = |note: &mut String| note.starts_with("retryQueueNums ");
+        let is_sum = |note: &mut Note| note.text().starts_with("retryQueueNums ");
         let sums: usize =
             found.consumer_groups.iter_mut().map(|item| item.notes.extract_if(.., is_sum).count()).sum();
         if sums > 0 {
@@ -112,7 +113,7 @@ fn read_list(root: &Value, list: &[Value]) -> Result<Definitions, String> {
 }
 
 /// RocketMQ's namespaces are prefixes of ordinary names.
-fn item<T>(name: &str, read: impl FnOnce(&mut Vec<String>) -> Result<T, Exclusion>) -> Item<T> {
+fn item<T>(name: &str, read: impl FnOnce(&mut Vec<Note>) -> Result<T, Exclusion>) -> Item<T> {
     let mut notes = Vec::new();
     let definition = read(&mut notes);
     Item { name: (String::new(), name.to_owned()), definition, notes }
@@ -135,7 +136,9 @@ fn broker_topics<'a>(root: &Value, topics: &[(&'a str, &Value)]) -> BTreeSet<&'a
         }
         let reply = all.get(format!("{name}_REPLY_TOPIC").as_str());
         has_reply |= reply.is_some();
-        if reply.is_some() || number("writeQueueNums") == Some(1) || name == "DefaultCluster" {
+        // Only a broker can create a topic with an invalid name.
+        let is_own_name = name == "DefaultCluster" || names::topic(name).is_err();
+        if reply.is_some() || number("writeQueueNums") == Some(1) || is_own_name {
             own.extend(reply.copied().into_iter().chain([name]));
         }
         if number("writeQueueNums") == Some(DEFAULT_QUEUES.write) {
@@ -152,7 +155,7 @@ fn broker_topics<'a>(root: &Value, topics: &[(&'a str, &Value)]) -> BTreeSet<&'a
 
 /// Returns whether RocketMQ's brokers create the topic themselves.
 fn is_built_in(topic: &str) -> bool {
-    topic == mq_protocol::predefined::BENCHMARK_TOPIC || is_reserved(names::topic(topic))
+    topic == mq_protocol::predefined::BENCHMARK_TOPIC || names::is_reserved_topic(topic)
 }
 
 /// Clients send to the trace topic themselves, so it does not count.
@@ -161,18 +164,14 @@ pub(crate) fn is_system_topic(name: &str) -> bool {
 }
 
 pub(crate) fn is_system_group(name: &str) -> bool {
-    is_reserved(names::group(name)) || name.strip_prefix("CID_") == Some(PROXY_TOPIC)
-}
-
-fn is_reserved(checked: Result<(), names::Invalid>) -> bool {
-    checked.is_err_and(|error| matches!(error.problem, Problem::Reserved))
+    names::is_reserved_group(name) || name.strip_prefix("CID_") == Some(PROXY_TOPIC)
 }
 
 fn topic(
     name: &str,
     mut fields: Fields<'_>,
     layout: fn(QueueSettings) -> Layout,
-    notes: &mut Vec<String>,
+    notes: &mut Vec<Note>,
 ) -> Result<Topic, Exclusion> {
     if is_system_topic(name) {
         return Err(Exclusion::Skipped("a system topic".to_owned()));
@@ -191,7 +190,8 @@ fn topic(
             Some(name) => {
                 let named = message_type(name).map_err(|error| format!("message.type: {error}"))?;
                 if kind.replace(named).is_some() && !mq_protocol::topic_type::takes_fifo(named) {
-                    notes.push(format!("order = true is not supported for a {name} topic"));
+                    notes
+                        .push(Note::Unsupported(format!("order = true is not supported for a {name} topic")));
                 }
             }
             None => note_unsupported(key, value, notes),
@@ -204,13 +204,13 @@ fn topic(
 }
 
 /// Converts `reserve.time` to seconds. RocketMQ has no upper limit, so a longer time becomes the longest retention.
-fn reserve_time(value: &Value, notes: &mut Vec<String>) -> Result<u64, String> {
+fn reserve_time(value: &Value, notes: &mut Vec<Note>) -> Result<u64, String> {
     let text = scalar(value);
     match parse_hours(&text) {
         Err(_) if text.parse::<u64>().is_ok() => {
-            notes.push(format!(
+            notes.push(Note::Unsupported(format!(
                 "{RESERVE_TIME} {text} becomes {HOURS_MAX}: a longer retention is not supported"
-            ));
+            )));
             Ok(RETENTION_S_MAX)
         }
         result => result,
@@ -220,9 +220,9 @@ fn reserve_time(value: &Value, notes: &mut Vec<String>) -> Result<u64, String> {
 /// A topic's queue counts and permission. An unset one is not in the file.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct QueueSettings {
-    read: Option<u32>,
-    write: Option<u32>,
-    perm: Option<u32>,
+    pub read: Option<u32>,
+    pub write: Option<u32>,
+    pub perm: Option<u32>,
 }
 
 impl QueueSettings {
@@ -236,26 +236,28 @@ impl QueueSettings {
 
     /// Applies the settings to the `current` queues, or to the defaults. Returns queues that RaftMQ can have: at least
     /// one, and no write queue that is not read.
-    pub(super) fn apply(self, current: Option<Queues>, notes: &mut Vec<String>) -> Queues {
+    pub(super) fn apply(self, current: Option<Queues>, notes: &mut Vec<Note>) -> Queues {
         let base = current.unwrap_or(DEFAULT_QUEUES);
         let (read, write) = (self.read.unwrap_or(base.read), self.write.unwrap_or(base.write));
         let perm = self.perm.unwrap_or(base.permission);
         let mut permission = perm & (READ | WRITE);
         if permission != perm {
-            notes.push(format!(
+            notes.push(Note::Adjusted(format!(
                 "perm {perm} becomes {permission}: only the read and write bits are supported"
-            ));
+            )));
         }
         for (count, bit, key, access) in
             [(read, READ, "readQueueNums", "read"), (write, WRITE, "writeQueueNums", "write")]
         {
             if count == 0 {
                 permission &= !bit;
-                notes.push(format!("{key} 0 becomes a topic without {access} permission"));
+                notes.push(Note::Adjusted(format!("{key} 0 becomes a topic without {access} permission")));
             }
         }
         if (1..write).contains(&read) {
-            notes.push(format!("readQueueNums {read} becomes {write}: every write queue is read"));
+            notes.push(Note::Adjusted(format!(
+                "readQueueNums {read} becomes {write}: every write queue is read"
+            )));
         }
         let read = read.max(write).max(1);
         Queues { read, write: if write == 0 { read } else { write }, permission }
@@ -265,7 +267,7 @@ impl QueueSettings {
 fn consumer_group(
     name: &str,
     mut fields: Fields<'_>,
-    notes: &mut Vec<String>,
+    notes: &mut Vec<Note>,
 ) -> Result<ConsumerGroup, Exclusion> {
     if is_system_group(name) {
         return Err(Exclusion::Skipped("a system group".to_owned()));
@@ -303,12 +305,12 @@ fn attributes<'a>(
     Ok(all.map(|(key, value)| (key.trim_start_matches('+'), value)))
 }
 
-fn note_unsupported(key: &str, value: &Value, notes: &mut Vec<String>) {
+fn note_unsupported(key: &str, value: &Value, notes: &mut Vec<Note>) {
     let is_default = |(name, values): &(&str, &[&str])| {
         name.eq_ignore_ascii_case(key) && values.contains(&scalar(value).as_str())
     };
     if !FIXED.iter().any(is_default) && !UNUSED.iter().any(|name| name.eq_ignore_ascii_case(key)) {
-        notes.push(format!("{key} = {} is not supported", shown(value)));
+        notes.push(Note::Unsupported(format!("{key} = {} is not supported", shown(value))));
     }
 }
 
@@ -328,6 +330,21 @@ mod tests {
         let table: serde_json::Map<_, _> = common.iter().chain(further).map(entry).collect();
         let topics = read(&json!({ "topicConfigTable": table })).expect("valid").topics;
         topics.into_iter().filter(|topic| topic.definition.is_ok()).map(|topic| topic.name.1).collect()
+    }
+
+    #[test]
+    fn system_prefix_counts_whatever_follows_it() {
+        let own = [
+            ("mq1.example.com", 7, 1),
+            ("rmq_sys_SYNC_BROKER_MEMBER_mq1.example.com", 1, 1),
+            ("rmq_sys_REVIVE_LOG_example.com", 6, 8),
+            ("example.com", 7, 16),
+            ("orders", 7, 16),
+        ];
+        assert_eq!(imported(&own), ["orders"]);
+        assert!(is_system_topic(own[1].0) && is_system_topic(&format!("rmq_sys_{}", "x".repeat(200))));
+        assert!(is_system_group("CID_RMQ_SYS_a.b") && is_system_group("rmq_sys_a.b"));
+        assert!(!is_system_topic("TBW102.x") && !is_system_group("a.b"));
     }
 
     #[test]

@@ -95,7 +95,6 @@ const MISSING: &[(&str, &str)] = &[
     ("queryCq", "use `mqadmin printMsgByQueue` or `mqadmin queryMsgByOffset`"),
     ("DecodeMessageId", "use `mqadmin queryMsgById`"),
     ("queryMsgTraceById", "use `mqadmin explain`, or `mqadmin queryMsgByKey -t RMQ_SYS_TRACE_TOPIC -k ID`"),
-    ("updateTopicList updateSubGroupList", "`mqadmin importMetadata -f FILE` reads the same file"),
     ("updateOrderConf", "use `mqadmin kv put|get|delete -s ORDER_TOPIC_CONFIG -k TOPIC`"),
     ("exportMetadataInRocksDB rocksDBConfigToJson", "use `mqadmin exportMetadata`, or `mqadmin dump` for a stopped node"),
     ("exportConfigs", "use `mqadmin getBrokerConfig`"),

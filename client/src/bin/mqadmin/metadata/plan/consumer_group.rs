@@ -5,7 +5,7 @@ use mq_protocol::plan::{self, ConsumerGroupSpec, Inventory, PlanError, Request};
 
 use super::{Changes, Planner, difference};
 use crate::metadata::backoff::{self, Backoff};
-use crate::metadata::{ConsumerGroup, Copies, Name, Settings};
+use crate::metadata::{ConsumerGroup, Copies, Name, Note, Settings};
 
 impl Planner<'_> {
     pub(super) fn plan_consumer_group(
@@ -54,13 +54,13 @@ impl Planner<'_> {
     }
 
     /// Assigns the exported copies to broker groups. The first one for each is kept.
-    fn merge(&self, exported: &Copies<Settings>, notes: &mut Vec<String>) -> Copies<Settings> {
+    fn merge(&self, exported: &Copies<Settings>, notes: &mut Vec<Note>) -> Copies<Settings> {
         let mut copies = Copies::new();
         for (group, settings) in exported {
             if copies.entry(self.target_of(group)).or_insert_with(|| settings.clone()) != settings {
-                notes.push(format!(
+                notes.push(Note::Adjusted(format!(
                     "its copy in {group} has other settings than the one that it is merged with"
-                ));
+                )));
             }
         }
         copies

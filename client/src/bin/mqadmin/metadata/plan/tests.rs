@@ -72,7 +72,7 @@ fn a_draining_broker_group_keeps_its_permission_unless_it_is_named() {
     let (draining, file) = (catalog([4, 6]), json!([{ "topicName": "t", "perm": 6 }]));
     let kept = plan(&draining, &file, "");
     assert_eq!(kept.outcome, Outcome::Unchanged);
-    assert!(kept.notes[0].starts_with("a is being drained"));
+    assert!(kept.notes[0].text().starts_with("a is being drained"));
     assert_eq!(plan(&draining, &file, "--broker-group a").details, ["a: permission from R- to RW"]);
     assert_eq!(plan(&catalog([4, 4]), &file, "").details, ["a, b: permission from R- to RW"]);
 }
@@ -98,15 +98,20 @@ fn reserve_time_becomes_the_retention() {
     };
     assert_eq!(reserve("t", "48").details, ["a, b: retention from default to 2d"]);
     assert_eq!(reserve("new", "5").details, ["a, b: NORMAL, 16 queues, RW, retention 5h"]);
-    assert!(reserve("t", "1").notes[0].contains("even unconsumed messages"));
+    assert!(
+        matches!(&reserve("t", "1").notes[..], [Note::Retention(text)] if text.contains("even unconsumed"))
+    );
     assert_eq!(reserve("t", "-1").outcome, Outcome::Unchanged);
     assert_eq!(reserve("t", "soon").outcome, Outcome::Failed);
     let forever = reserve("t", "9223372036854775807");
     assert_eq!(forever.details, ["a, b: retention from default to 3650d"]);
-    assert!(forever.notes[0].contains("becomes 87600"), "{:?}", forever.notes);
+    assert!(forever.notes[0].text().contains("becomes 87600"), "{:?}", forever.notes);
 
     let earlier = Inventory { lacks_topic_retention: true, ..catalog([6, 6]) };
     let dropped = plan(&earlier, &json!([{ "topicName": "t", "attributes": { "+reserve.time": "48" } }]), "");
     assert_eq!(dropped.outcome, Outcome::Unchanged);
-    assert_eq!(dropped.notes, ["reserve.time is not supported below feature level 13"]);
+    assert_eq!(
+        dropped.notes,
+        [Note::Unsupported("reserve.time is not supported below feature level 13".into())]
+    );
 }

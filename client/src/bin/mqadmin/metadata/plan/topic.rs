@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use mq_protocol::MessageType;
 use mq_protocol::cluster::{PutTopicRequest, TopicInfo};
 use mq_protocol::feature_level::{TOPIC_PLACEMENT, TOPIC_RETENTION};
 use mq_protocol::plan::{self, Inventory, Plan, PlanError, Request, Scope, Step, TopicSpec, placement_of};
 use mq_protocol::topic_type::{self, takes_fifo};
 
 use super::{Changes, Planner, difference};
-use crate::metadata::{Copies, Layout, Name, Queues, Topic};
+use crate::metadata::{Copies, Layout, Name, Note, Queues, Topic};
 use crate::output::permission_name;
 use crate::topic_retention::{self, RESERVE_TIME};
 use crate::topics::QUEUES_MAX;
@@ -23,7 +24,9 @@ impl Planner<'_> {
         let (existing, mut notes) = (cluster.topic(name), Vec::new());
         let (old_type, old_placement) =
             (cluster.model(name).map(|copy| copy.message_type), placement_of(&existing));
-        let message_type = topic.message_type.or(old_type).unwrap_or(self.import.default_type);
+        let default_type =
+            if plan::is_derived(&name.1) { MessageType::Normal as u32 } else { self.import.default_type };
+        let message_type = topic.message_type.or(old_type).unwrap_or(default_type);
         let mut spec = TopicSpec::from(PutTopicRequest {
             namespace: name.0.clone(),
             name: name.1.clone(),
@@ -55,7 +58,7 @@ impl Planner<'_> {
         cluster: &Inventory,
         spec: &TopicSpec,
         layout: &Layout,
-        notes: &mut Vec<String>,
+        notes: &mut Vec<Note>,
     ) -> Result<(Copies<Queues>, Vec<String>), PlanError> {
         let (settings, is_total) = match layout {
             Layout::PerBroker(settings) => (settings, false),
@@ -69,7 +72,11 @@ impl Planner<'_> {
                     merged.permission |= queues.permission;
                 }
                 if copies.len() < exported.len() {
-                    notes.push(format!("its {} copies are merged into {}", exported.len(), copies.len()));
+                    notes.push(Note::Adjusted(format!(
+                        "its {} copies are merged into {}",
+                        exported.len(),
+                        copies.len()
+                    )));
                 }
                 let placement: BTreeSet<_> = placement.iter().map(|group| self.target_of(group)).collect();
                 return Ok((copies, placement.into_iter().collect()));
@@ -95,7 +102,9 @@ impl Planner<'_> {
                 Queues { read: queues.read.div_ceil(shares), write: queues.write.div_ceil(shares), ..queues };
             if share.write != queues.write / shares {
                 let (all, each) = (queues.write, share.write);
-                notes.push(format!("its {all} write queues become {each} in each of {shares} broker groups"));
+                notes.push(Note::Adjusted(format!(
+                    "its {all} write queues become {each} in each of {shares} broker groups"
+                )));
             }
             copies.insert(group.clone(), share);
         }
@@ -106,19 +115,21 @@ impl Planner<'_> {
 }
 
 /// Returns the retention to request. RocketMQ works without a topic's `reserve.time`, so that is dropped if the cluster lacks the feature.
-fn retention(cluster: &Inventory, topic: &Topic, notes: &mut Vec<String>) -> Option<u64> {
+fn retention(cluster: &Inventory, topic: &Topic, notes: &mut Vec<Note>) -> Option<u64> {
     let seconds = topic.retention_s?;
     if seconds == 0 || matches!(topic.layout, Layout::Exact { .. }) {
         return Some(seconds);
     } else if cluster.lacks_topic_retention {
-        notes.push(format!("{RESERVE_TIME} is not supported below feature level {TOPIC_RETENTION}"));
+        notes.push(Note::Unsupported(format!(
+            "{RESERVE_TIME} is not supported below feature level {TOPIC_RETENTION}"
+        )));
         return None;
     }
-    notes.push(format!(
+    notes.push(Note::Retention(format!(
         "{RESERVE_TIME} becomes a retention of {}, after which even unconsumed messages are deleted; RocketMQ applies it only to \
          tiered storage",
         topic_retention::display(seconds)
-    ));
+    )));
     Some(seconds)
 }
 
