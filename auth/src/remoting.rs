@@ -64,7 +64,7 @@ fn identify(guard: &Guard, request: &Frame, address: SocketAddr) -> (Caller, Opt
     // A body is parsed only for a caller who is known.
     let requirement = match caller.user() {
         Some(_) => rules::requirement(request),
-        None => Some(rules::without_user(request.code)),
+        None => Some(rules::without_user(request)),
     };
     (caller, requirement)
 }

@@ -56,6 +56,9 @@ pub struct BrokerConfig {
     pub auto_create_topics: bool,
     /// Create unknown consumer groups on their first receive. Default true.
     pub auto_create_groups: bool,
+    /// Ignore the namespaces of gRPC clients, as RocketMQ does, so that they share topics and consumer groups with remoting
+    /// clients. Use the same value on every broker. Default false.
+    pub ignore_namespaces: bool,
     /// Number of queues of a topic that is created on first use. A remoting producer may ask for fewer, and by default
     /// asks for 4. Default 8; range 1 to 1,024.
     pub default_topic_queues: u32,
@@ -247,7 +250,8 @@ pub struct LogSection {
     /// Size of a CommitLog segment in bytes: a multiple of 4,096 and at least twice `log.frame_limit`.
     /// Default 1 GiB; range 64 KiB to 8 GiB.
     pub segment_size: u64,
-    /// Maximum size of a frame (one Raft log entry) in bytes. Default 8 MiB; range 16 KiB to 8 MiB.
+    /// Maximum size of a frame (one Raft log entry) in bytes. The default holds any `limits.body_bytes_max`; a lower value
+    /// must exceed it by the size of a message's properties and headers. Default 8 MiB; range 16 KiB to 8 MiB.
     pub frame_limit: u32,
     /// Rate limit per broker group for sending snapshots to lagging members, in bytes per second. Default 64
     /// MiB; range 64 KiB to 16 GiB.
@@ -265,7 +269,8 @@ impl Default for LogSection {
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct LimitsSection {
-    /// Maximum size of a message body as sent, in bytes. Default 4 MiB; range 1 byte to 4 MiB.
+    /// Maximum size of a message body as sent, in bytes. A body above 4 MiB needs feature level 14. Default 4 MiB;
+    /// range 1 byte to 8 MiB.
     pub body_bytes_max: u32,
     /// Maximum combined size of a message's user properties, tag and keys, in bytes. Together with the system
     /// properties, they must also fit in 32,767 encoded bytes. Default 32,767; range 1 to 32,767.
@@ -424,6 +429,7 @@ impl Default for BrokerConfig {
             admin_listen: "0.0.0.0:8082".into(),
             auto_create_topics: false,
             auto_create_groups: true,
+            ignore_namespaces: false,
             default_topic_queues: mq_protocol::placement::DEFAULT_QUEUES,
             permission: 6,
             delay_levels: delay_levels::DEFAULT.to_owned(),

@@ -222,6 +222,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} holds back messages from an ordered consumer group; mqadmin status has the cause and the remedy"
           runbook: docs/guides/fifo.md#after-message-groups-have-moved
+      - alert: RaftMQMigrationStalled
+        expr: max by (cluster, check) (raftmq_health_check_failed{check="migration"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A migration from RocketMQ has stopped deliveries in {{ $labels.cluster }}; mqadmin status has the topic and the remedy"
+          runbook: docs/migrating-from-rocketmq.md#interruptions
       - alert: RaftMQTaskFailing
         expr: raftmq_health_check_failed{check="tasks"} == 1
         for: 1m

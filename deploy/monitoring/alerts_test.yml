@@ -120,6 +120,8 @@ tests:
       - {series: 'raftmq_disk_refuse_percent{instance="old"}', values: 90x15}
       - {series: 'raftmq_health_check_failed{instance="b1", check="cleaning"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="b1", check="ordered_consumers"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="b1", check="migration"}', values: 1x15}
+      - {series: 'raftmq_health_check_failed{instance="b2", check="migration"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="b1", check="tasks"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="b1", check="auxiliary_tasks"}', values: 1x15}
       - {series: 'raftmq_health_check_failed{instance="n1", check="witness_disk"}', values: 1x15}
@@ -142,6 +144,7 @@ tests:
           - {labels: '{alertname="RaftMQDiskFull"}', value: 1}
           - {labels: '{alertname="RaftMQCleaningBlocked", check="cleaning"}', value: 1}
           - {labels: '{alertname="RaftMQOrderedConsumersStalled", check="ordered_consumers"}', value: 1}
+          - {labels: '{alertname="RaftMQMigrationStalled", check="migration"}', value: 1}
           - {labels: '{alertname="RaftMQTaskFailing", check="tasks"}', value: 1}
           - {labels: '{alertname="RaftMQAuxiliaryTaskFailing", check="auxiliary_tasks"}', value: 1}
           - {labels: '{alertname="RaftMQDiskFullOnWitness", check="witness_disk"}', value: 1}

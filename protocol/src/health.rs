@@ -30,13 +30,15 @@ pub enum Check {
     Limits,
     Cleaning,
     OrderedConsumers,
+    MigrationPause,
+    Migration,
     Tasks,
     AuxiliaryTasks,
 }
 
 impl Check {
     /// Every check, with its label in the metrics.
-    pub const ALL: [(Self, &str); 19] = [
+    pub const ALL: [(Self, &str); 21] = [
         (Self::Serving, "serving"),
         (Self::Peers, "peers"),
         (Self::NameServers, "name_servers"),
@@ -54,6 +56,8 @@ impl Check {
         (Self::Limits, "limits"),
         (Self::Cleaning, "cleaning"),
         (Self::OrderedConsumers, "ordered_consumers"),
+        (Self::MigrationPause, "migration_pause"),
+        (Self::Migration, "migration"),
         (Self::Tasks, "tasks"),
         (Self::AuxiliaryTasks, "auxiliary_tasks"),
     ];
@@ -74,6 +78,7 @@ impl Check {
                 | Self::Limits
                 | Self::Cleaning
                 | Self::OrderedConsumers
+                | Self::MigrationPause
                 | Self::AuxiliaryTasks
         )
     }

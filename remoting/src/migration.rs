@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 pub const STATE: &str = "MIGRATION";
 /// Key-value namespace: a [`topic_key`] maps to a [`Measurement`], and [`SOURCE_KEY`] to that of no single topic.
 pub const MEASUREMENTS: &str = "MIGRATION_STATUS";
+/// Key-value namespace: its keys are further names of the cluster, for the scripts that named RocketMQ's. They outlast the
+/// migration.
+pub const CLUSTER_ALIASES: &str = "CLUSTER_ALIASES";
 pub const SOURCE_KEY: &str = "source";
 const TOPIC_PREFIX: &str = "topic/";
 
@@ -57,7 +60,31 @@ pub struct Source {
     /// The move of all `%RETRY%` topics, which `finish` begins.
     pub retry_topics: Option<Move>,
     pub finished: bool,
+    /// Whether it was `finished` at some time since the last move back. RaftMQ may then have topics that RocketMQ lacks.
+    #[serde(default)]
+    pub was_finished: bool,
+    /// The cluster names of its masters.
+    #[serde(default)]
+    pub clusters: BTreeSet<String>,
+    /// Set once `finish --carry` has begun to freeze topics. There is no way back from then on.
+    pub carry: Option<Carry>,
 }
+
+/// The progress of copying the messages that RocketMQ has yet to deliver.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Carry {
+    /// Since when the frozen topics and all retry topics have been unreadable, in milliseconds since the epoch.
+    pub frozen_at: Option<u64>,
+    /// Whether the messages that still waited have been copied.
+    pub has_pending: bool,
+    /// Whether those that had become due have been copied after that.
+    pub is_complete: bool,
+    /// When a copy last found a message that a producer had sent to a frozen topic.
+    pub late_send_at: Option<u64>,
+}
+
+/// By master and queue: the first offset that a consumer group still needed, and the queue's end.
+pub type Unread = BTreeMap<String, Vec<[u64; 2]>>;
 
 /// The stages of a move, from the side that a topic leaves (the origin) to the other (the destination).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -104,6 +131,10 @@ pub struct Move {
     pub only_master: Option<String>,
     /// The consumer groups whose backlog does not count.
     pub abandoned: BTreeSet<String>,
+    /// The consumer and producer groups that need not reach the destination.
+    pub unchecked: BTreeSet<String>,
+    /// Set if RocketMQ rejects reads for good, to what was unread just before.
+    pub frozen: Option<Unread>,
     /// Since when every name server has had the routes of this stage.
     pub confirmed_at: Option<u64>,
     pub mark: Option<Mark>,
@@ -121,6 +152,12 @@ impl Move {
     #[must_use]
     pub fn has_moved(&self) -> bool {
         self.direction == Direction::Forward && self.stage >= Stage::Switched
+    }
+
+    /// Returns whether RaftMQ's copy must be unreadable.
+    #[must_use]
+    pub fn holds_raftmq(&self) -> bool {
+        self.held && self.direction == Direction::Forward
     }
 
     /// Returns the permissions of the origin and the destination in routes.
@@ -153,6 +190,7 @@ impl Move {
     pub fn rocketmq_permission(&self, master: &str, current: u32) -> u32 {
         let (origin, destination) = self.routes();
         let mut allowed = match self.direction {
+            Direction::Forward if self.frozen.is_some() => origin & !READ,
             Direction::Forward => origin,
             Direction::Back if self.held => destination & !READ,
             Direction::Back => destination,
@@ -182,6 +220,8 @@ pub struct Remainder {
     /// May be too high, but never too low.
     pub messages: Option<u64>,
     pub detail: String,
+    /// When it ends at the latest, in milliseconds since the epoch, if that is known.
+    pub until: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -195,13 +235,22 @@ pub enum Kind {
     LateSends,
     DeadLetters,
     Consumers,
+    Producers,
     Route,
     Unknown,
 }
 
+impl Kind {
+    /// Returns whether `finish --carry` copies such messages.
+    #[must_use]
+    pub fn can_be_carried(self) -> bool {
+        matches!(self, Self::Retries | Self::Delayed | Self::Timers)
+    }
+}
+
 impl Remainder {
     pub fn new(kind: Kind, detail: impl Into<String>) -> Self {
-        Self { kind, broker: None, consumer_group: None, messages: None, detail: detail.into() }
+        Self { kind, broker: None, consumer_group: None, messages: None, detail: detail.into(), until: None }
     }
 
     #[must_use]
@@ -235,8 +284,12 @@ impl fmt::Display for Move {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.stage.serialize(&mut *f)?;
         let is_back = self.direction == Direction::Back;
-        let notes =
-            [(is_back, "back to RocketMQ"), (self.ordered, "ordered"), (self.held, "new messages held")];
+        let notes = [
+            (is_back, "back to RocketMQ"),
+            (self.ordered, "ordered"),
+            (self.held, "new messages held"),
+            (self.frozen.is_some(), "frozen on RocketMQ"),
+        ];
         notes.iter().filter(|(applies, _)| *applies).try_for_each(|(_, note)| write!(f, ", {note}"))
     }
 }

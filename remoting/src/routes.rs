@@ -17,7 +17,8 @@ use crate::{Frame, Rejection, request, response, version};
 
 /// Key-value namespace: a broker group's name maps to the `host:port` that replaces its members' addresses in routes.
 pub const STABLE_ADDRESSES: &str = kv_namespaces::STABLE_ADDRESSES;
-/// Key-value namespace: a topic maps to its fixed write queues, such as `broker-a:4;broker-b:4`.
+/// Key-value namespace: a topic whose keys must not move in an outage maps to the order of its broker groups, such as
+/// `broker-a:4;broker-b:4`. Routes take the numbers of queues from the topic.
 pub const ORDER_TOPICS: &str = "ORDER_TOPIC_CONFIG";
 /// Key-value namespace: the broker groups whose write permission is masked in routes.
 pub const READ_ONLY_GROUPS: &str = kv_namespaces::READ_ONLY_GROUPS;
@@ -56,6 +57,9 @@ pub struct PublishedPort {
     pub port: MemberPort,
     /// The most queues that a send gives a missing topic. Release 0.1.1 does not publish it.
     pub auto_create_queues: Option<u32>,
+    /// The broker's setting of that name, which name servers apply to gRPC route queries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_namespaces: bool,
 }
 
 /// A broker group as remoting clients see it.
@@ -92,6 +96,11 @@ pub struct Queues {
 pub trait Registry {
     /// Returns the cluster's name.
     fn cluster(&self) -> &str;
+    /// Returns further names by which tools may select the cluster.
+    #[doc(hidden)]
+    fn cluster_aliases(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// Returns all broker groups.
     fn groups(&self) -> Vec<BrokerGroup>;
     /// Returns the copies of a topic.
@@ -136,7 +145,7 @@ pub fn respond(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejecti
         request::GET_ROUTEINFO_BY_TOPIC => route(registry, query.text("topic")?, quotes_ids(query))?,
         request::GET_BROKER_CLUSTER_INFO => cluster_info(registry, quotes_ids(query))?,
         request::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => topics(registry.topics()),
-        request::GET_TOPICS_BY_CLUSTER if query.text("cluster")? == registry.cluster() => {
+        request::GET_TOPICS_BY_CLUSTER if is_cluster(registry, query.text("cluster")?) => {
             topics(registry.topics())
         }
         request::GET_SYSTEM_TOPIC_LIST_FROM_NS => {
@@ -157,7 +166,7 @@ pub fn respond(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejecti
 /// Serves `DELETE_TOPIC_IN_NAMESRV`. Routes follow the brokers, so it only checks that they have deleted the topic.
 pub fn confirm_deletion(registry: &impl Registry, query: &Frame) -> Result<Frame, Rejection> {
     let topic = query.text("topic")?;
-    let here = query.optional_text("clusterName").is_none_or(|name| name == registry.cluster());
+    let here = query.optional_text("clusterName").is_none_or(|name| is_cluster(registry, name));
     match registry.queues(topic).first().filter(|_| here) {
         None => Ok(Frame::ok()),
         Some(Queues { group, .. }) => Err(Rejection {
@@ -192,6 +201,10 @@ fn quotes_ids(query: &Frame) -> bool {
     query.version >= version::V4_9_4 || query.flag("acceptStandardJsonOnly")
 }
 
+fn is_cluster(registry: &impl Registry, name: &str) -> bool {
+    name == registry.cluster() || registry.cluster_aliases().iter().any(|alias| alias == name)
+}
+
 fn reply_topic(registry: &impl Registry) -> String {
     format!("{}_REPLY_TOPIC", registry.cluster())
 }
@@ -207,10 +220,10 @@ fn route(registry: &impl Registry, topic: &str, quoted: bool) -> Result<String, 
         return Err(Rejection { code: response::TOPIC_NOT_EXIST, remark });
     }
     copies.sort_by(|a, b| a.group.name.cmp(&b.group.name));
-    let order = registry.order_config(topic).filter(|value| check_order_config(value).is_ok());
-    let writable = |copy: &Queues| copy.permission & WRITE != 0 && !copy.group.read_only;
+    let entry = registry.order_config(topic).filter(|value| check_order_config(value).is_ok());
+    let order = entry.and_then(|entry| current_order(&entry, &copies));
     // With nowhere else to send, a client that keeps its queues resumes as soon as the group does.
-    let can_move = order.is_none() && copies.iter().any(|copy| writable(copy) && !copy.group.down);
+    let can_move = order.is_none() && copies.iter().any(|copy| is_writable(copy) && !copy.group.down);
     let queue_data = |copy: &Queues| {
         let closed = copy.group.read_only || (copy.group.down && can_move && !copy.ordered);
         json!({
@@ -228,6 +241,26 @@ fn route(registry: &impl Registry, topic: &str, quoted: bool) -> Result<String, 
         order.map(|order| format!(r#""orderTopicConf":{},"#, Value::from(order))).unwrap_or_default(),
         Value::from_iter(copies.iter().map(queue_data)),
     ))
+}
+
+fn is_writable(copy: &Queues) -> bool {
+    copy.permission & WRITE != 0 && !copy.group.read_only
+}
+
+/// Returns an entry of [`ORDER_TOPICS`] with the present write queues, or `None` if there are none. Producers use it instead
+/// of the queues in the route, and tools leave it behind when they change the topic.
+///
+/// The broker groups keep the entry's order, on which the queue of every key depends, even if their write permission is
+/// masked. Those that it lacks follow.
+fn current_order(entry: &str, copies: &[Queues]) -> Option<String> {
+    let position = |name: &str| entry.split(';').position(|part| part.split(':').next() == Some(name));
+    let is_listed = |copy: &Queues| copy.permission & WRITE != 0 && position(&copy.group.name).is_some();
+    let mut writable = Vec::from_iter(copies.iter().filter(|copy| is_writable(copy) || is_listed(copy)));
+    writable.sort_by_key(|copy| position(&copy.group.name).unwrap_or(usize::MAX));
+    let parts = writable.iter().map(|copy| format!("{}:{}", copy.group.name, copy.write));
+    let order = Vec::from_iter(parts).join(";");
+    // Clients cannot parse a colon in a name.
+    check_order_config(&order).is_ok().then_some(order)
 }
 
 /// Returns the copies of a predefined topic in the broker groups that have not stored it yet.
@@ -254,6 +287,9 @@ fn computed(registry: &impl Registry, topic: &str) -> Result<Vec<Queues>, Reject
     } else if topic.strip_prefix(RETRY_PREFIX).is_some_and(|group| !group.is_empty()) {
         // Tools find a consumer group's brokers through this route. A new consumer caches it until its next query, so it
         // has the queue that its first heartbeat may create. Without write permission, a producer asks again.
+        (1, READ)
+    } else if registry.cluster_aliases().iter().any(|alias| alias == topic) {
+        // Tools find a cluster's brokers through the route of its name.
         (1, READ)
     } else {
         return Ok(Vec::new());
@@ -290,11 +326,12 @@ fn cluster_info(registry: &impl Registry, quoted: bool) -> Result<String, Reject
     let entry = |group: &BrokerGroup| {
         Ok(format!("{}:{}", Value::from(group.name.as_str()), broker_data(registry, group, quoted)?))
     };
+    let members = Value::from_iter(groups.iter().map(|group| group.name.as_str()));
+    let names = registry.cluster_aliases().into_iter().chain([registry.cluster().to_owned()]);
     Ok(format!(
-        r#"{{"brokerAddrTable":{{{}}},"clusterAddrTable":{{{}:{}}}}}"#,
+        r#"{{"brokerAddrTable":{{{}}},"clusterAddrTable":{}}}"#,
         groups.iter().map(entry).collect::<Result<Vec<_>, Rejection>>()?.join(","),
-        Value::from(registry.cluster()),
-        Value::from_iter(groups.iter().map(|group| group.name.as_str())),
+        Value::from_iter(names.map(|name| (name, members.clone()))),
     ))
 }
 
@@ -461,9 +498,29 @@ mod tests {
     }
 
     #[test]
+    fn order_config_names_the_present_write_queues_in_its_own_order() {
+        let served = |entry: &str, change: fn(&mut Fixed)| {
+            let registry = Fixed { order: Some(entry.to_owned()), ..registry(change) };
+            let route = route(&registry, "orders", true).expect("a route");
+            let route: Value = serde_json::from_str(&route).expect("standard JSON");
+            route["orderTopicConf"].as_str().unwrap_or("none").to_owned()
+        };
+        assert_eq!(served("b:2;a:2", |_| ()), "b:2;a:2");
+        assert_eq!(served("a:1;b:8", |_| ()), "a:2;b:2", "one copy has grown and one has shrunk");
+        assert_eq!(served("gone:2;b:2", |_| ()), "b:2;a:2", "one copy was deleted and one added");
+        assert_eq!(served("b:2;a:2", |r| r.copies[0].group.down = true), "b:2;a:2");
+        assert_eq!(served("b:2;a:2", |r| r.copies[0].group.read_only = true), "b:2;a:2");
+        assert_eq!(served("a:2", |r| r.copies[0].group.read_only = true), "a:2");
+        assert_eq!(
+            served("b:2;a:2", |r| r.copies.iter_mut().for_each(|copy| copy.permission = READ)),
+            "none"
+        );
+    }
+
+    #[test]
     fn malformed_order_config_never_reaches_a_client() {
         for (value, valid) in
-            [("a:2;b:4", true), ("a", false), ("a:2;", false), ("a:0", false), (":1", false)]
+            [("a:2;b:2", true), ("a", false), ("a:2;", false), ("a:0", false), (":1", false)]
         {
             let route =
                 route(&registry(|r| r.order = Some(value.to_owned())), "orders", true).expect("a route");

@@ -3,18 +3,23 @@
 A program reads numbered requests from its standard input and runs each in the background:
 
     N producer ID NAME_SERVERS GROUP TOPIC_TYPE
-    N consumer ID NAME_SERVERS GROUP TOPIC MODE   MODE: push or orderly; in Java also lagging, broadcasting or pop
+    N consumer ID NAME_SERVERS GROUP TOPIC MODE   MODE: push or orderly; in Java also those below
     N send ID TOPIC KIND ARGUMENT BODY            KIND: plain, transaction, ordered (by a key), level or timer (due time)
     N stop ID
 
+Java's further modes are lagging, broadcasting, pop, lite (pulls the tag `paid`), picky (takes only RocketMQ's queues) and shared (one
+client instance for all ids with the same text after the slash). Its TOPIC may be a list with commas.
+
 A body is `NAME,ACTION,TIME`, with the time in milliseconds since 1970. A consumer rejects the first delivery if the action is `retry`,
-and a lagging one waits for the time. A transaction stays open until the time, and then ends with the action `commit` or `rollback`.
+in Java every delivery if it is `fail`, and a lagging one waits for the time. A transaction stays open until the time,
+and then ends with the action `commit` or `rollback`.
 
 The program prints events, each after the time in nanoseconds since 1970:
 
     done N [BROKER]
     failed N ERROR
     received ID BODY BROKER QUEUE OFFSET
+    rejected ID BODY BROKER RETRIES
     decided BODY ACTION
 """
 
@@ -61,13 +66,14 @@ def install(clients: Sequence[str] = CLIENTS) -> None:
 class Application:
     """A running program. Its reader thread passes the time and words of each delivery and decision to `observe`."""
 
-    def __init__(self, run: Run, client: str, credentials: Sequence[str], observe: Callable[[int, list[str]], None]) -> None:
+    def __init__(self, run: Run, client: str, credentials: Sequence[str], observe: Callable[[int, list[str]], None],
+                 options: Sequence[str] = ()) -> None:
         self.client, self.observe = client, observe
         self.numbers = itertools.count()
         self.requests: dict[int, futures.Future[list[str]]] = {}
-        self.home = run.directory / "applications" / client
+        self.home = run.directory / "applications" / f"{client}-{len(list(run.directory.glob('applications/*'))) + 1}"
         self.home.mkdir(parents=True)
-        jvm = ["java", *JVM, "-Xmx512m", f"-Duser.home={self.home}"]
+        jvm = ["java", *JVM, "-Xmx512m", f"-Duser.home={self.home}", *options]
         if run.fast:
             jvm += [f"-D{name}={run.route_refresh_s * 1000}" for name in ("refresh.ms", "rocketmq.client.rebalance.waitInterval")]
         environment = {"HOME": str(self.home), "ROCKETMQ_GO_LOG_LEVEL": "warn"}
@@ -99,3 +105,19 @@ class Application:
             return response.result(DEADLINE_S)
         except futures.TimeoutError:
             raise Failure(f"{self.client} has not answered '{request}' within {DEADLINE_S} s") from None
+
+
+class Recorder(Application):
+    """A Java application that keeps its events, for cases that send chosen messages instead of a load."""
+
+    def __init__(self, run: Run, credentials: Sequence[str] = (), options: Sequence[str] = ()) -> None:
+        self.events: list[tuple[int, list[str]]] = []
+        super().__init__(run, "java5", credentials, lambda time, words: self.events.append((time, words)), options)
+
+    def of(self, kind: str, member: str) -> list[tuple[int, list[str]]]:
+        """Return the time in milliseconds and the remaining words of a consumer's events."""
+        return [(time // 1_000_000, words[2:]) for time, words in self.events[:] if words[:2] == [kind, member]]
+
+    def received(self, member: str) -> list[str]:
+        """Return the names in the bodies, in the order of delivery."""
+        return [words[0].partition(",")[0] for _, words in self.of("received", member)]

@@ -1,13 +1,11 @@
 """One message that remains on RocketMQ is enough to hold `migrate move` and `migrate finish`, and they name it."""
 
 import time
-from contextlib import closing
 from dataclasses import dataclass, replace
-from http.client import HTTPConnection
 
-from case import DEADLINE_S, Run, case, expect, expect_equal, wait_until
+from case import Run, case, expect, expect_equal, wait_until
 from mqadmin import UNAVAILABLE, Invocation
-from raftmq import HOSTS, RaftMQ
+from raftmq import RaftMQ
 from rocketmq import RocketMQ
 
 from remoting import ROLLBACK, Client, Code, Message
@@ -31,9 +29,7 @@ def expect_cause(report: dict, kind: str, **fields: object) -> None:
 
 
 def console_page(new: RaftMQ) -> str:
-    with closing(HTTPConnection(HOSTS[0], 8082, DEADLINE_S)) as connection:
-        connection.request("GET", "/migration")
-        page = connection.getresponse().read().decode()
+    _, page = new.get(8082, "/migration")
     (new.run.directory / "console.html").write_text(page)
     return page
 
@@ -131,7 +127,7 @@ def finish_causes(run: Run) -> str:
     old = RocketMQ(run, settings=TRANSACTION_CHECKS | {"messageDelayLevel": " ".join(f"{DELAY_S + step}s" for step in range(18))})
     old.create_topic(TOPIC)
     old.create_group(GROUP)
-    new = RaftMQ(run, old, broker_options=["--set", "console.enabled=true"])
+    new = RaftMQ(run, old)
     drained = Drained(new, old.client(MASTER))
     drained.master.send(TOPIC, b"first")
     drained.consume()

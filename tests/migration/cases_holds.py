@@ -1,15 +1,16 @@
 """What holds the new messages of an ordered topic, and what releases them."""
 
+import signal
 import time
 from collections.abc import Callable
 
 from case import Run, case, expect, expect_equal, wait_until
 from cases_finish import GROUP, MASTER, TOPIC, WITHIN, expect_cause
-from mqadmin import UNAVAILABLE, Mqadmin
+from mqadmin import REJECTED, UNAVAILABLE, UNHEALTHY, Mqadmin
 from raftmq import RaftMQ
 from rocketmq import RocketMQ
 
-from remoting import READ, WRITE, Client
+from remoting import READ, WRITE, Client, Code, Rejected
 
 
 def start(run: Run) -> RaftMQ:
@@ -108,3 +109,49 @@ def forced_leave(run: Run) -> str:
     expect_equal("the released message", leader.await_message(GROUP, TOPIC).id, message.id)
     expect(f"{TOPIC} stays closed on {MASTER}" in warnings, f"no warning names the closed topic: {warnings}")
     return "the held message was released"
+
+
+def expect_guard(new: RaftMQ, leader: Client) -> None:
+    for arguments in (("updateTopicPerm", "-t", TOPIC, "-p", READ | WRITE), ("updateTopic", "-t", TOPIC, "-p", READ | WRITE), ("deleteTopic", "-t", TOPIC)):
+        error = new.mqadmin(*arguments, "-c", "raftmq", status=REJECTED).stderr
+        expect("migrate move" in error, f"{arguments[0]} does not name the move: {error}")
+    for name, client in new.clients().items():
+        try:
+            client.call(Code.UPDATE_TOPIC, topic=TOPIC, defaultTopic="TBW102", readQueueNums=2, writeQueueNums=2, perm=READ | WRITE,
+                        topicFilterType="SINGLE_TAG", order="false")
+        except Rejected as error:
+            expect("migrate move" in str(error), f"{name} does not name the move: {error}")
+    copies = new.mqadmin("--json", "topic", "show", "--topic", TOPIC).lines[-1]
+    expect_equal(f"the copies after the attempts, of which {leader.address} has one", [copy["permission"] for copy in copies], [WRITE])
+
+
+@case("interruption", fast=True)
+def interruption(run: Run) -> str:
+    """A backlog holds an ordered topic when its move loses the terminal, and then the process."""
+    new = start(run)
+    master = new.source.client(MASTER)
+    new.migrate("move", "--all", "--ordered", "--until", "switched")
+    master.send(TOPIC, b"earlier")
+    leader = writable_broker(new)
+    held = leader.send(TOPIC, b"held")
+    moving = new.spawn_migrate("move", "--all")
+    wait_until("the first line of `move`", lambda: moving.lines)
+    moving.process.send_signal(signal.SIGHUP)
+    time.sleep(2)
+    expect(moving.status is None, "SIGHUP has ended the move")
+    moving.kill()
+
+    wait_until("`status` to fail", lambda: new.mqadmin("status", status=None).status == UNHEALTHY, interval_s=1)
+    status = new.mqadmin("status", status=UNHEALTHY)
+    expect(f"topic {TOPIC}" in status.stdout + status.stderr, "status does not name the topic")
+    expect(f"topic {TOPIC}" in new.get(8082, "/")[1], "the console does not name the topic")
+    expect(any('check="migration"' in line and line.endswith(" 1") for line in new.get(5557, "/metrics")[1].splitlines()), "no metric shows the hold")
+    reason = new.mqadmin("--json", "explain", "-t", TOPIC, "-g", GROUP, "-i", held.id).lines[-1]["messages"][0]["reason"]
+    expect("migrate move" in reason, f"explain does not name the move: {reason}")
+    expect_guard(new, leader)
+
+    master.commit(GROUP, TOPIC, 0, 1)
+    new.migrate("move", "--all")
+    expect_equal("the released message", leader.await_message(GROUP, TOPIC).id, held.id)
+    wait_until("`status` to pass", lambda: new.mqadmin("status", status=None).status == 0)
+    return "the move outlasts SIGHUP; after SIGKILL, status, the console, the metrics and explain name it, and the hold stays"

@@ -51,6 +51,12 @@ def bench_peer(name: str) -> str:
     return f"{output(ROOT / 'bench' / 'install.sh', name)}/lib/*"
 
 
+@cache
+def tools() -> str:
+    """Return the class path of RocketMQ's mqadmin."""
+    return f"{output(ROOT / 'tests' / 'remoting' / 'tools' / 'run.sh', '5.5.0', '--install')}/*"
+
+
 def servers(version: str) -> str:
     """Return the class path of RocketMQ's name server and broker."""
     if version == "5.5.0":

@@ -11,7 +11,7 @@ from typing import Any
 from case import Run, expect
 from rocketmq import RocketMQ
 
-INVALID_USAGE, UNAVAILABLE, REJECTED = 2, 4, 5
+INVALID_USAGE, UNAVAILABLE, REJECTED, UNHEALTHY = 2, 4, 5, 10
 # Above the default of --within.
 TIMEOUT_S = 900
 

@@ -1,11 +1,15 @@
 """The RaftMQ cluster that a case migrates to: three hosts that run from the unchanged files of `mqadmin init`."""
 
+import base64
 import shlex
+import ssl
 from collections.abc import Sequence
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-from case import Run, wait_until
+from case import DEADLINE_S, Run, wait_until
 from hosts import NETWORK, Server, create_host
 from mqadmin import Invocation, Mqadmin
 from processes import run as execute
@@ -59,7 +63,22 @@ class RaftMQ:
         Server(self.run, LOAD_BALANCER, [*create_host(self.run, LOAD_BALANCER, {}), "sh", "-ec", script, self.files], self.directory / "haproxy")
 
     def await_health(self) -> None:
-        wait_until("RaftMQ to be healthy", lambda: self.mqadmin("status", status=None).status == 0, interval_s=1)
+        """Wait until nothing is wrong, except that an interrupted command has paused deliveries."""
+        def is_healthy() -> bool:
+            reports = self.mqadmin("--json", "status", status=None).lines
+            return bool(reports) and all("mqadmin migrate" in text for text in reports[-1]["complaints"])
+
+        wait_until("RaftMQ to be healthy", is_healthy, interval_s=1)
+
+    def get(self, port: int, path: str, logs_in: bool = True) -> tuple[int, str]:
+        """Return the status and the body of an HTTPS request to the first broker."""
+        environment = self.mqadmin.environment
+        login = base64.b64encode("{MQADMIN_ACCESS_KEY}:{MQADMIN_SECRET_KEY}".format_map(environment).encode()).decode()
+        context = ssl.create_default_context(cafile=environment["MQADMIN_TLS_CA"])
+        with closing(HTTPSConnection(HOSTS[0], port, timeout=DEADLINE_S, context=context)) as connection:
+            connection.request("GET", path, headers={"Authorization": f"Basic {login}"} if logs_in else {})
+            response = connection.getresponse()
+            return response.status, response.read().decode()
 
     def copy_users(self) -> None:
         if not self.source.is_version_5:

@@ -89,8 +89,8 @@ def decode(records: bytes) -> Iterator[Message]:
 class Client:
     """Uses a new connection for each request, except inside `with`."""
 
-    def __init__(self, address: str, credentials: Credentials | None = None) -> None:
-        self.address, self.credentials = address, credentials
+    def __init__(self, address: str, credentials: Credentials | None = None, version: int = VERSION_4_9_8) -> None:
+        self.address, self.credentials, self.version = address, credentials, version
         self.socket: socket.socket | None = None
         self.opaques = itertools.count(1)
 
@@ -114,7 +114,7 @@ class Client:
             fields["AccessKey"] = self.credentials[0]
             content = "".join(value for _, value in sorted(fields.items())).encode() + body
             fields["Signature"] = base64.b64encode(hmac.digest(self.credentials[1].encode(), content, "sha1")).decode()
-        header = json.dumps({"code": code, "language": "JAVA", "version": VERSION_4_9_8, "opaque": next(self.opaques), "extFields": fields}).encode()
+        header = json.dumps({"code": code, "language": "JAVA", "version": self.version, "opaque": next(self.opaques), "extFields": fields}).encode()
         self.socket.sendall(struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body)
         response = {}
         # A broker sends requests of its own after a heartbeat.
@@ -202,3 +202,6 @@ class Client:
         consumer = {"groupName": group, "consumeType": "CONSUME_PASSIVELY", "messageModel": model, "consumeFromWhere": "CONSUME_FROM_LAST_OFFSET",
                     "subscriptionDataSet": subscriptions, "unitMode": False}
         self.call(Code.HEARTBEAT, {"clientID": f"driver@{group}", "consumerDataSet": [consumer], "producerDataSet": []})
+
+    def producer_heartbeat(self, group: str) -> None:
+        self.call(Code.HEARTBEAT, {"clientID": f"driver@{group}", "consumerDataSet": [], "producerDataSet": [{"groupName": group}]})

@@ -1,10 +1,11 @@
 """The RocketMQ cluster that a case migrates from."""
 
 import json
+import subprocess
 from collections.abc import Mapping, Sequence
 
 import installation
-from case import Run, wait_until
+from case import DEADLINE_S, Run, wait_until
 from hosts import LOCAL, Server
 
 from remoting import READ, WRITE, Client, Code
@@ -87,6 +88,21 @@ class RocketMQ:
     def launch_broker(self, name: str, jvm: Sequence[str] = (), **settings: object) -> Server:
         port, self.next_port = self.next_port, self.next_port + 10
         return self.launch(name, "broker.BrokerStartup", port, self.settings | {"brokerName": name} | settings, jvm)
+
+    def start_slaves(self) -> list[Server]:
+        slaves = [self.launch(f"{name}-slave", "broker.BrokerStartup", self.next_port + 10 * index,
+                              self.settings | {"brokerName": name, "brokerId": 1, "brokerRole": "SLAVE"}) for index, name in enumerate(self.masters)]
+        self.next_port += 10 * len(slaves)
+        for slave in slaves:
+            slave.await_ready()
+        return slaves
+
+    def tool(self, *arguments: str) -> str:
+        """Return the output of RocketMQ's mqadmin, whose exit status does not show a failure."""
+        command = [*self.java("tools"), "-cp", installation.tools(), "org.apache.rocketmq.tools.command.MQAdminStartup", *arguments]
+        text = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=DEADLINE_S, check=False).stdout
+        self.run.log(f"$ mqadmin {' '.join(arguments)} (RocketMQ's)\n{text[-3000:]}")
+        return text
 
     def start_proxy(self, **settings: object) -> Server:
         """Start a proxy in cluster mode. Its address is the gRPC endpoint."""

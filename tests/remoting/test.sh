@@ -11,7 +11,7 @@ set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=tests/timing/timers.sh
 . "$here/../timing/timers.sh"
-readonly PEERS=(java-5.5.0 java-4.9.8 spring-2.3.6 go-2.1.2 go-master tools-5.5.0 tools-4.9.8 java-4.9.4 dev)
+readonly PEERS=(java-5.5.1 java-5.5.0 java-4.9.8 spring-2.3.6 go-2.1.2 go-master tools-5.5.1 tools-5.5.0 tools-4.9.8 java-4.9.4 dev)
 readonly PEER_SECONDS_MAX=1200
 readonly CLUSTER=$here/../../deploy/cluster.sh
 

@@ -3,11 +3,15 @@
 use mq_remoting::Frame;
 use mq_remoting::batch_ack::BatchAck;
 use mq_remoting::request::*;
-use mq_remoting::routes::AUTO_CREATE_TOPIC;
+use mq_remoting::routes::{AUTO_CREATE_TOPIC, GATEWAYS, MEMBER_PORTS, STABLE_ADDRESSES};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::{Actions as A, Class, Requirement as R};
+
+/// The key-value namespaces that direct clients or brokers to an address, or limit users. No script for RocketMQ writes them.
+const OWN_NAMESPACES: [&str; 5] =
+    [STABLE_ADDRESSES, MEMBER_PORTS, GATEWAYS, mq_protocol::quota::NAMESPACE, mq_remoting::migration::STATE];
 
 pub(super) fn class(code: i32) -> Class {
     match code {
@@ -42,7 +46,13 @@ pub(super) fn requirement(request: &Frame) -> Option<R> {
 }
 
 /// Returns the requirement for a caller who is no user. It decides whether `allow_anonymous` admits the request.
-pub(super) fn without_user(code: i32) -> R {
+pub(super) fn without_user(request: &Frame) -> R {
+    let code = request.code;
+    if matches!(code, PUT_KV_CONFIG | DELETE_KV_CONFIG)
+        && OWN_NAMESPACES.contains(&Request(request).field("namespace").trim())
+    {
+        return R::cluster(A::UPDATE);
+    }
     // RocketMQ's setup scripts change settings, and none of those that can change at run time concerns security.
     let changes_settings = matches!(code, UPDATE_BROKER_CONFIG | UPDATE_NAMESRV_CONFIG);
     of_cluster(code).filter(|needed| *needed == R::SUPER && !changes_settings).unwrap_or(R::USER)
@@ -247,11 +257,20 @@ mod tests {
     }
 
     #[test]
-    fn anonymous_tools_may_do_all_but_manage_users() {
+    fn anonymous_tools_may_do_all_but_manage_users_and_addresses() {
+        let is_open = |code, namespace| {
+            without_user(&Frame::request(code).with("namespace", namespace)).is_open_to_anonymous()
+        };
         for code in [SEND_MESSAGE_V2, UPDATE_AND_CREATE_TOPIC, UPDATE_BROKER_CONFIG, PUT_KV_CONFIG, 9_999] {
-            assert!(without_user(code).is_open_to_anonymous(), "{code}");
+            assert!(is_open(code, "ORDER_TOPIC_CONFIG"), "{code}");
         }
-        assert!((AUTH_CREATE_USER..=AUTH_LIST_ACL).all(|code| !without_user(code).is_open_to_anonymous()));
+        assert!((AUTH_CREATE_USER..=AUTH_LIST_ACL).all(|code| !is_open(code, "")));
+        for namespace in OWN_NAMESPACES {
+            assert!(
+                !is_open(PUT_KV_CONFIG, namespace) && !is_open(DELETE_KV_CONFIG, namespace),
+                "{namespace}"
+            );
+        }
     }
 
     #[test]

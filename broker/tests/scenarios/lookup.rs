@@ -50,6 +50,23 @@ fn bodies(response: &FindMessagesResponse) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn delayed_message_is_found_before_it_is_due_only_on_request() {
+    let _permit = crate::support::test_permit().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = dev_config(dir.path());
+    let brokers = start(std::slice::from_ref(&config)).await;
+    put_topic(&config, "later", v2::MessageType::Delay).await;
+    let due = mq_runtime::clock::SystemClock::wall_now_ms() + 3_600_000;
+    let timer = crate::delay::delayed("later", due.cast_signed());
+    assert_eq!(crate::support::code(&Client::for_node(&config).send(timer.clone()).await.status), OK);
+    for (with_delayed, count) in [(false, 0), (true, 1)] {
+        let request = FindMessagesRequest { with_delayed, ..by_id("later", &id_of(&timer)) };
+        assert_eq!(bodies(&find(&config, request).await).len(), count);
+    }
+    crate::support::stop(brokers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lookup_by_key_returns_exactly_the_topics_messages_with_that_key() {
     let _permit = crate::support::test_permit().await;
     let dir = tempfile::tempdir().expect("a directory");

@@ -75,6 +75,10 @@ abstract class Application {
     static boolean consume(String id, String mode, MessageExt message) {
         String body = new String(message.getBody(), StandardCharsets.UTF_8);
         String[] fields = body.split(",");
+        if (fields[1].equals("fail")) {
+            emit("rejected", id, body + " " + message.getBrokerName() + " " + message.getReconsumeTimes());
+            return false;
+        }
         if (fields[1].equals("retry") && message.getReconsumeTimes() == 0 && !mode.equals("broadcasting")) {
             return false;
         }

@@ -1,9 +1,12 @@
 package migration;
 
 import java.nio.charset.StandardCharsets;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.apache.rocketmq.acl.common.AclClientRPCHook;
 import org.apache.rocketmq.acl.common.SessionCredentials;
 import org.apache.rocketmq.client.ClientConfig;
+import org.apache.rocketmq.client.consumer.DefaultLitePullConsumer;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
@@ -18,6 +21,7 @@ import org.apache.rocketmq.client.producer.selector.SelectMessageQueueByHash;
 import org.apache.rocketmq.common.message.Message;
 import org.apache.rocketmq.common.message.MessageAccessor;
 import org.apache.rocketmq.common.message.MessageExt;
+import org.apache.rocketmq.common.message.MessageQueue;
 import org.apache.rocketmq.remoting.RPCHook;
 
 /** An application of rocketmq-client. It has the default settings, unless the property {@code refresh.ms} shortens its intervals. */
@@ -61,10 +65,20 @@ public final class ClientApplication extends Application {
 
     @Override
     Client startConsumer(String id, String nameServers, String group, String topic, String mode) throws MQClientException {
-        DefaultMQPushConsumer consumer = new DefaultMQPushConsumer(group, HOOK, new AllocateMessageQueueAveragely());
+        if (mode.equals("lite")) {
+            return startLitePullConsumer(id, nameServers, group, topic);
+        }
+        DefaultMQPushConsumer consumer = new DefaultMQPushConsumer(group, HOOK, mode.equals("picky") ? new KnownBrokers() : new AllocateMessageQueueAveragely());
         configure(consumer, nameServers);
         Release.setMode(consumer, mode);
-        consumer.subscribe(topic, "*");
+        if (mode.equals("shared")) {
+            consumer.setInstanceName(id.substring(id.indexOf('/') + 1));
+            consumer.setConsumeThreadMin(1);
+            consumer.setConsumeThreadMax(1);
+        }
+        for (String name : topic.split(",")) {
+            consumer.subscribe(name, "*");
+        }
         // A batch has one message by default.
         if (mode.equals("orderly")) {
             consumer.registerMessageListener((MessageListenerOrderly) (batch, context) ->
@@ -75,6 +89,29 @@ public final class ClientApplication extends Application {
         }
         consumer.start();
         return consumer::shutdown;
+    }
+
+    private static Client startLitePullConsumer(String id, String nameServers, String group, String topic) throws MQClientException {
+        DefaultLitePullConsumer consumer = new DefaultLitePullConsumer(group, HOOK);
+        configure(consumer, nameServers);
+        consumer.subscribe(topic, "paid");
+        consumer.start();
+        AtomicBoolean runs = new AtomicBoolean(true);
+        new Thread(() -> {
+            while (runs.get()) {
+                consumer.poll(200).forEach(message -> consume(id, "lite", message));
+            }
+            consumer.shutdown();
+        }).start();
+        return () -> runs.set(false);
+    }
+
+    /** Takes only the queues of RocketMQ's brokers, as a strategy that knows their machine rooms does. */
+    private static final class KnownBrokers extends AllocateMessageQueueAveragely {
+        @Override
+        public List<MessageQueue> allocate(String group, String client, List<MessageQueue> queues, List<String> clients) {
+            return super.allocate(group, client, queues.stream().filter(queue -> queue.getBrokerName().startsWith("broker-")).toList(), clients);
+        }
     }
 
     private static final class Decider implements TransactionListener {

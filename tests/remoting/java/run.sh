@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs test cases with the Java remoting client (rocketmq-client) and prints one JSON line for each.
-#   run.sh VERSION NAMESRV [CASE...]   VERSION: 4.9.4, 4.9.8 or 5.5.0. Default: all cases; `quick` selects a subset.
+#   run.sh VERSION NAMESRV [CASE...]   VERSION: 4.9.4, 4.9.8, 5.5.0 or 5.5.1. Default: all cases; `quick` selects a subset.
 #   run.sh VERSION --install           only installs; prints a directory whose lib/ holds the client's jars
 #   run.sh VERSION --list              prints the cases
 # Environment: GRPC_ENDPOINT  host:port for the cases with a gRPC client, which are skipped without it
@@ -13,8 +13,8 @@ if [ $# -lt 2 ]; then sed -n '2,9s/^# \{0,1\}//p' "$0" >&2; exit 2; fi
 version=$1
 shift
 case $version in
-  4.9.4 | 4.9.8 | 5.5.0) ;;
-  *) echo "error: VERSION must be 4.9.4, 4.9.8 or 5.5.0, not '$version'" >&2; exit 2 ;;
+  4.9.4 | 4.9.8 | 5.5.0 | 5.5.1) ;;
+  *) echo "error: VERSION must be 4.9.4, 4.9.8, 5.5.0 or 5.5.1, not '$version'" >&2; exit 2 ;;
 esac
 work=${REMOTING_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/remoting}/java-$version
 sources=("$here"/src/*.java "$here/v${version%%.*}"/*.java)

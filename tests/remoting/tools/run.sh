@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs test cases with RocketMQ's admin tools (rocketmq-tools) and prints one JSON line for each.
-#   run.sh VERSION NAMESRV [CASE...]   VERSION: 4.9.8 or 5.5.0. Default: all cases; `quick` selects a subset.
+#   run.sh VERSION NAMESRV [CASE...]   VERSION: 4.9.8, 5.5.0 or 5.5.1. Default: all cases; `quick` selects a subset.
 #   run.sh VERSION --install           only installs; prints the directory
 # The case write_permission runs only if named: it closes a broker group to sends, which would disturb other tests.
 # Environment: MQ_BIN         directory with RaftMQ's mqadmin; without it the server is taken to be RocketMQ
@@ -12,8 +12,8 @@ if [ $# -lt 2 ]; then sed -n '2,8s/^# \{0,1\}//p' "$0" >&2; exit 2; fi
 version=$1
 shift
 case $version in
-  4.9.8 | 5.5.0) ;;
-  *) echo "error: VERSION must be 4.9.8 or 5.5.0, not '$version'" >&2; exit 2 ;;
+  4.9.8 | 5.5.0 | 5.5.1) ;;
+  *) echo "error: VERSION must be 4.9.8, 5.5.0 or 5.5.1, not '$version'" >&2; exit 2 ;;
 esac
 work=${REMOTING_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/raftmq/remoting}/tools-$version
 mkdir -p "$work"

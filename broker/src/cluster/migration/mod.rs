@@ -1,16 +1,18 @@
 //! This node's part in a live migration from RocketMQ: it follows the state that `mqadmin migrate` stores, and registers
 //! its broker groups in RocketMQ's name servers.
 
+mod pauses;
 pub(crate) mod registration;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use mq_protocol::health::Finding;
 use mq_protocol::names::RETRY_PREFIX;
 use mq_remoting::listings::Route;
-use mq_remoting::migration::{Migration, STATE};
+use mq_remoting::migration::{Migration, Move, STATE};
 use mq_remoting::peer::Peer;
 use mq_remoting::routes::{READ_ONLY_GROUPS, STABLE_ADDRESSES};
 use mq_remoting::{Frame, fastjson, request, response};
@@ -20,6 +22,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::pauses::Pauses;
 use crate::cluster::kv::{self, list};
 use crate::cluster::routes::NameServers;
 
@@ -43,6 +46,7 @@ pub(crate) struct MigrationView {
     settings: watch::Sender<Option<Arc<Settings>>>,
     /// RocketMQ's name servers, in the order in which route queries try them.
     peers: Mutex<Vec<Arc<Peer>>>,
+    pauses: Mutex<Pauses>,
 }
 
 impl MigrationView {
@@ -62,6 +66,16 @@ impl MigrationView {
 
     pub(crate) fn is_active(&self) -> bool {
         self.settings.borrow().is_some()
+    }
+
+    /// Returns whether RaftMQ's copy of a topic must stay unreadable, by the last known state.
+    pub(crate) fn holds(&self, namespace: &str, topic: &str) -> bool {
+        let settings = self.current().filter(|_| namespace.is_empty());
+        settings.is_some_and(|settings| settings.migration.topics.get(topic).is_some_and(Move::holds_raftmq))
+    }
+
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        self.pauses.lock().findings(Instant::now())
     }
 
     fn current(&self) -> Option<Arc<Settings>> {
@@ -104,6 +118,7 @@ impl MigrationView {
                 addresses.iter().map(|address| Arc::new(Peer::new(address, ROUTE_TIMEOUT, None))).collect();
         }
         if old.as_deref() != new.as_ref() {
+            self.pauses.lock().update(new.as_ref().map(|settings| &settings.migration), Instant::now());
             self.settings.send_replace(new.map(Arc::new));
         }
     }
@@ -126,6 +141,15 @@ impl MigrationView {
         }
         if settings.migration.source.finished { Ok(None) } else { Err(errors.join("; ")) }
     }
+}
+
+/// Like [`MigrationView::holds`], but asks the name servers.
+pub(crate) async fn holds_now(servers: &NameServers, topic: &str) -> Result<bool, String> {
+    if servers.is_empty() {
+        return Ok(false);
+    }
+    let migration = Migration::decode(&list(servers, STATE).await?)?;
+    Ok(migration.is_some_and(|migration| migration.topics.get(topic).is_some_and(Move::holds_raftmq)))
 }
 
 fn name_servers(settings: Option<&Settings>) -> &[String] {

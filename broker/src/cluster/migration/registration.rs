@@ -51,6 +51,8 @@ struct Registration {
     /// RocketMQ 5 gives a contested id to the higher one. It is 0 unless the member leads.
     term: u64,
     topics: Table,
+    /// RocketMQ's cluster names, under which the broker group is also listed once RocketMQ's brokers have stopped.
+    aliases: BTreeSet<String>,
 }
 
 /// The connection to one name server.
@@ -59,11 +61,25 @@ struct Connection {
     /// Since when the name server has responded.
     since: Instant,
     sent: Option<(Registration, Instant)>,
+    /// Whether the migration is finished and the name server lists no broker of RocketMQ.
+    has_replaced_source: bool,
+    /// When it last listed one. An alias cannot be withdrawn, so it must not be registered during a broker's restart.
+    source_seen: Instant,
+    /// By cluster name. When a connection closes, RocketMQ 5 looks for only one of its registrations, which must be the real one.
+    alias_peers: BTreeMap<String, Peer>,
 }
 
 impl Connection {
     fn new(address: &str) -> Self {
-        Self { peer: Peer::new(address, TIMEOUT, None), since: Instant::now(), sent: None }
+        let (peer, since) = (Peer::new(address, TIMEOUT, None), Instant::now());
+        Self {
+            peer,
+            since,
+            sent: None,
+            has_replaced_source: false,
+            source_seen: since,
+            alias_peers: BTreeMap::new(),
+        }
     }
 }
 
@@ -142,13 +158,28 @@ impl Registrar {
         if brokers.is_empty() && !source.finished && connection.since.elapsed() < RESTART_GRACE {
             return Ok(());
         }
+        let has_source = brokers.values().any(|broker| broker.cluster != self.cluster);
+        if has_source {
+            connection.source_seen = Instant::now();
+        }
+        connection.has_replaced_source = source.finished
+            && !has_source
+            && (connection.has_replaced_source || connection.since.elapsed() >= RESTART_GRACE);
         let own = brokers.remove(&group.name);
         if source.masters.contains(&group.name) || own.as_ref().is_some_and(|own| own.cluster != self.cluster)
         {
+            // After a restart of the name server, an alias may have been registered first.
+            connection.alias_peers.clear();
             return Err("a RocketMQ broker has the name of this broker group".to_owned());
         }
         let (listed, status) = (own.unwrap_or_default().addresses, group.raft.status());
         if let Some(mut wanted) = self.wanted(&settings, group, &status, &listed) {
+            if connection.has_replaced_source && wanted.id == MASTER_ID {
+                wanted.topics.extend(topics::template(&settings, group));
+                if connection.source_seen.elapsed() >= RESTART_GRACE {
+                    wanted.aliases.clone_from(&source.clusters);
+                }
+            }
             // A name server keeps a topic that a later table omits.
             let earlier =
                 connection.sent.iter().filter(|_| wanted.id == MASTER_ID).flat_map(|(sent, _)| &sent.topics);
@@ -160,9 +191,7 @@ impl Registrar {
                 .as_ref()
                 .is_some_and(|(sent, at)| *sent == wanted && at.elapsed() < RENEW_INTERVAL);
             if !is_current || listed.get(&wanted.id) != Some(&wanted.address) {
-                call(&connection.peer, self.encode(&wanted)).await?;
-                connection.sent = Some((wanted, Instant::now()));
-                return Ok(());
+                return self.register(connection, wanted).await;
             }
         }
         // Clients send heartbeats to every address of a route, and stall on a dead one.
@@ -173,8 +202,23 @@ impl Registrar {
         };
         for (&id, address) in &listed {
             if group.leads() && id != MASTER_ID && *address != self.address && is_obsolete(id) {
-                call(&connection.peer, self.request(request::UNREGISTER_BROKER, id, address)).await?;
+                call(&connection.peer, self.request(request::UNREGISTER_BROKER, &self.cluster, id, address))
+                    .await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn register(&self, connection: &mut Connection, wanted: Registration) -> Result<(), String> {
+        call(&connection.peer, self.encode(&self.cluster, &wanted)).await?;
+        let (wanted, _) = connection.sent.insert((wanted, Instant::now()));
+        for alias in &wanted.aliases {
+            let open = || Peer::new(connection.peer.address(), TIMEOUT, None);
+            call(
+                connection.alias_peers.entry(alias.clone()).or_insert_with(open),
+                self.encode(alias, wanted),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -197,21 +241,28 @@ impl Registrar {
                 address,
                 term: if leads { status.term.0 } else { 0 },
                 topics,
+                aliases: BTreeSet::new(),
             });
         }
         let is_slave = stable.is_none() && master != Some(&address) && status.quorum == Quorum::Reached;
-        is_slave.then_some(Registration { id: status.node_id, address, term: 0, topics })
+        is_slave.then_some(Registration {
+            id: status.node_id,
+            address,
+            term: 0,
+            topics,
+            aliases: BTreeSet::new(),
+        })
     }
 
-    fn request(&self, code: i32, id: u64, address: &str) -> Frame {
+    fn request(&self, code: i32, cluster: &str, id: u64, address: &str) -> Frame {
         Frame::request(code)
-            .with("clusterName", &self.cluster)
+            .with("clusterName", cluster)
             .with("brokerName", &self.broker_group)
             .with("brokerId", id)
             .with("brokerAddr", address)
     }
 
-    fn encode(&self, Registration { id, address, term, topics }: &Registration) -> Frame {
+    fn encode(&self, cluster: &str, Registration { id, address, term, topics, .. }: &Registration) -> Frame {
         let config = |(name, Queues { read, write, permission }): (&String, &Queues)| {
             (
                 name.clone(),
@@ -222,7 +273,7 @@ impl Registrar {
         let version = json!({ "stateVersion": term, "timestamp": 0, "counter": random::u64() >> 1 });
         let table =
             json!({ "dataVersion": version, "topicConfigTable": Map::from_iter(topics.iter().map(config)) });
-        self.request(request::REGISTER_BROKER, *id, address)
+        self.request(request::REGISTER_BROKER, cluster, *id, address)
             .with("haServerAddr", address)
             .with("compressed", false)
             .with("bodyCrc32", 0)

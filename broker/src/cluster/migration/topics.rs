@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use mq_protocol::MessageType;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
-use mq_protocol::plan::{Queues, READ, WRITE};
+use mq_protocol::plan::{INHERIT, Queues, READ, WRITE};
+use mq_protocol::predefined::is_closed;
 use mq_remoting::migration::{Migration, Move, Stage};
+use mq_remoting::routes::AUTO_CREATE_TOPIC;
 
 use super::Settings;
 use crate::group::BrokerGroup;
@@ -34,7 +36,7 @@ pub(super) fn published(settings: &Settings, group: &BrokerGroup, view: &StateVi
     for topic in view.topics().iter().filter(|topic| topic.namespace.is_empty()) {
         if let Some(permission) = permission(migration, &group.name, topic) {
             let write = topic.write_queue_count();
-            table.insert(topic.name.clone(), Queues { read: topic.queues, write, permission });
+            table.insert(topic.name.clone(), Queues { read: view.routed_queues(topic), write, permission });
         }
     }
     let wiped = if settings.read_only_groups.contains(&group.name) { WRITE } else { 0 };
@@ -43,12 +45,23 @@ pub(super) fn published(settings: &Settings, group: &BrokerGroup, view: &StateVi
     table
 }
 
+/// Returns the topic whose route producers use for a new topic, if the broker group would create that.
+pub(super) fn template(settings: &Settings, group: &BrokerGroup) -> Option<(String, Queues)> {
+    let (own, topics) = (group.settings(), group.open().ok()?.view.topics());
+    let is_open = group.permission() & WRITE != 0
+        && !settings.read_only_groups.contains(&group.name)
+        && !is_closed(topics.iter().map(|topic| (topic.name.as_str(), topic.permission)));
+    let (count, permission) = (own.default_topic_queues, READ | WRITE | INHERIT);
+    (is_open && own.creates_topics())
+        .then(|| (AUTO_CREATE_TOPIC.to_owned(), Queues { read: count, write: count, permission }))
+}
+
 /// Returns `None` for a topic that is left out. Even with permission 0, consumers would ask this broker group for their peers.
 fn permission(migration: &Migration, broker_group: &str, topic: &Topic) -> Option<u32> {
     let staged = match migration.topics.get(&topic.name) {
         Some(Move { stage: Stage::Announced, .. }) => return None,
         Some(state) => state.raftmq_permission(),
-        None if migration.source.finished => topic.permission,
+        None if migration.source.finished || migration.source.was_finished => topic.permission,
         None if topic.name.starts_with(DEAD_LETTER_PREFIX) => READ,
         None => return None,
     };

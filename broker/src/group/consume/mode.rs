@@ -107,6 +107,15 @@ impl ConsumeService {
         self.modes.0.lock().get(&resolved.key()).is_some_and(|usage| is_active(usage, Instant::now()))
     }
 
+    /// Returns whether this node has served a pop or a receive for the subscription within the idle time.
+    pub(super) fn is_popping(&self, subscription: Subscription<'_>) -> bool {
+        let Ok(resolved) = self.resolve(subscription) else { return false };
+        let usages = self.modes.0.lock();
+        usages
+            .get(&resolved.key())
+            .is_some_and(|usage| usage.mode == Mode::Pop && is_active(usage, Instant::now()))
+    }
+
     /// Returns whether a consumer may still acknowledge a delivery. A postponed retry can wait for hours and does not count.
     fn is_processing(&self, resolved: &ResolvedSubscription) -> bool {
         let (SelectorKey { group, topic_id, incarnation }, now) = (resolved.key(), self.raft.lease_now());

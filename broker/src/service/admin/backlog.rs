@@ -11,7 +11,7 @@ use mq_protocol::topic_type;
 use mq_store::{QueueId, StoreError};
 
 use super::{AdminService, ok};
-use crate::group::BrokerGroup;
+use crate::group::{BrokerGroup, OpenState};
 use crate::model::{BrokerError, MessageType, RequestContext, Result};
 use crate::state::keys::SubscriptionKey;
 use crate::state::needs::Need;
@@ -76,7 +76,7 @@ impl Pending {
 }
 
 async fn backlog(group: &BrokerGroup, deadline: Instant) -> Result<Vec<TopicBacklog>, BrokerError> {
-    let view = &group.open()?.view;
+    let OpenState { view, consumer: service, .. } = group.open()?;
     let (timers, halves) = (view.shared().timers.clone(), view.shared().halves.clone());
     let count = move || Ok::<_, StoreError>((Pending::count(&timers)?, Pending::count(&halves)?));
     let (delayed, open) = tokio::task::spawn_blocking(count).await??;
@@ -107,7 +107,8 @@ async fn backlog(group: &BrokerGroup, deadline: Instant) -> Result<Vec<TopicBack
             });
             let consumer = view.group_by_id(id)?;
             let (namespace, name) = (consumer.namespace.clone(), consumer.name.clone());
-            Some(ConsumerBacklog { namespace, name, messages: unconsumed.sum() })
+            let unread_queues = service.unread_queues(&consumer, &topic);
+            Some(ConsumerBacklog { namespace, name, messages: unconsumed.sum(), unread_queues })
         });
         TopicBacklog {
             namespace: topic.namespace.clone(),

@@ -1,7 +1,7 @@
 //! Finds messages by key, message id or physical offset, verifying each index hit against the query.
 //!
 //! Invariants: the search covers everything applied before the request. A message is returned only if it is
-//! in its queue, and at most once.
+//! in its queue or the request includes delayed messages, and at most once.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use mq_protocol::cluster::find_messages_request::By;
 use mq_protocol::cluster::{FindMessagesRequest, FindMessagesResponse, FoundMessage};
 use mq_protocol::command;
 use mq_protocol::message::properties::{self, Properties, name};
-use mq_protocol::message::{MessageItem, Record};
+use mq_protocol::message::{MessageItem, Record, Release};
 use mq_store::{ItemRead, LogOffset, QueueId, QueueOffset, StoreError, key_hash};
 
 use super::queues::queue_records;
@@ -19,6 +19,7 @@ use crate::group::BrokerGroup;
 use crate::group::consume::read::{StoredMessage, locate, read_one};
 use crate::model::{BrokerError, Delivery, InvalidRequest, RequestContext, Result};
 use crate::service::{BrokerService, Leader};
+use crate::state::pins::pending_id;
 use crate::state::{Shared, Topic};
 
 const DEFAULT_PAGE_SIZE: usize = 32;
@@ -143,6 +144,23 @@ fn query_for_record(shared: &Shared, offset: LogOffset) -> Result<Option<FindMes
     }))
 }
 
+/// Returns the queue of a delayed message that is not due yet. Blocks on disk I/O.
+fn delayed_queue(
+    shared: &Shared,
+    offset: LogOffset,
+    item: &ItemRead,
+) -> Result<Option<QueueId>, BrokerError> {
+    if item.kind != command::MESSAGE {
+        return Ok(None);
+    }
+    let MessageItem { record, trailer } =
+        MessageItem::parse(&item.body, item.flags).map_err(BrokerError::malformed_record)?;
+    let queue = Record::parse(&record).map_err(BrokerError::malformed_record)?.queue_id;
+    let is_waiting = matches!(trailer.release, Release::Due(_))
+        && shared.with_state(|state| pending_id(state, offset))?.is_some();
+    Ok(is_waiting.then(|| QueueId::new(trailer.topic_id, trailer.incarnation, queue)))
+}
+
 /// A message and its place in a queue.
 pub(crate) struct Hit {
     pub topic: Arc<Topic>,
@@ -163,6 +181,7 @@ struct Query {
     begin_ms: u64,
     end_ms: u64,
     max: usize,
+    with_delayed: bool,
 }
 
 #[derive(Default)]
@@ -190,7 +209,7 @@ impl Query {
             }
         };
         let end_ms = if request.end_ms == 0 { u64::MAX } else { request.end_ms };
-        Ok(Self { by, topic, begin_ms: request.begin_ms, end_ms, max })
+        Ok(Self { by, topic, begin_ms: request.begin_ms, end_ms, max, with_delayed: request.with_delayed })
     }
 
     fn run(&self, shared: &Shared, deadline: Instant) -> Result<Found, BrokerError> {
@@ -243,7 +262,13 @@ impl Query {
         item: &ItemRead,
         found: &mut Found,
     ) -> Result<bool, BrokerError> {
-        let Some((queue, QueueOffset(queue_offset))) = locate(shared, offset, item)? else { return Ok(true) };
+        let place = match locate(shared, offset, item)? {
+            None if self.with_delayed => {
+                delayed_queue(shared, offset, item)?.map(|queue| (queue, QueueOffset(0)))
+            }
+            place => place,
+        };
+        let Some((queue, QueueOffset(queue_offset))) = place else { return Ok(true) };
         let Some(stored) = read_one(&shared.records, offset)? else { return Ok(true) };
         let encoded = stored.properties()?;
         let properties = Properties::parse(&encoded).map_err(BrokerError::malformed_record)?;

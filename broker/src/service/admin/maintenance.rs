@@ -75,6 +75,7 @@ impl AdminService {
         // A gateway stores no messages.
         let full_disk = self.disk.shortage().filter(|_| !self.broker.config.is_gateway());
         let mut findings = mq_node::health::of_node(&self.broker.tls, full_disk);
+        findings.extend(self.broker.cluster.migration.findings());
         for group in self.broker.cluster.groups.serving() {
             findings.extend(group.raft.task_findings());
             findings.extend(self.retention.finding(group));

@@ -1,16 +1,44 @@
-//! Reads the state of a migration from RocketMQ.
+//! Reads the state of a migration from RocketMQ, and protects the order of the topics that it holds.
 
 use std::collections::BTreeMap;
 
+use mq_protocol::cluster::{TopicCommand, topic_command};
+use mq_protocol::plan::READ;
 use mq_remoting::migration::{MEASUREMENTS, Measurement, Migration, STATE};
 
 use super::AdminService;
 use crate::cluster::kv::list;
+use crate::cluster::migration::holds_now;
+use crate::group::BrokerGroup;
 use crate::model::{Error, ErrorCode, Result};
 
 impl AdminService {
     pub(crate) fn is_migrating(&self) -> bool {
         self.broker.cluster.migration.is_active()
+    }
+
+    /// Fails if a change would lose the new messages of a held topic, or let them overtake those on RocketMQ.
+    pub(super) async fn check_hold(&self, group: &BrokerGroup, command: &TopicCommand) -> Result<()> {
+        let (cluster, TopicCommand { namespace, name, .. }) = (&self.broker.cluster, command);
+        let was_held = cluster.migration.holds(namespace, name);
+        let adds_reads = command.permission.is_some_and(|permission| permission & READ != 0);
+        let (is_held, change) = match group.topic(namespace, name) {
+            _ if command.action() == topic_command::Action::Delete => (was_held, "its deletion"),
+            None => (was_held, "a further copy"),
+            // The move stores the release immediately before it makes this change.
+            Some(topic) if adds_reads && !topic.readable() && namespace.is_empty() => {
+                (holds_now(&cluster.name_servers, name).await.unwrap_or(was_held), "read permission")
+            }
+            Some(_) => return Ok(()),
+        };
+        if !is_held {
+            return Ok(());
+        }
+        let text = format!(
+            "the ordered move from RocketMQ holds topic {name:?}, and {change} would lose or reorder its messages; complete it \
+             with `mqadmin migrate move --topic {name}`, or with `mqadmin migrate leave --force` if RocketMQ is lost"
+        );
+        Err(Error::new(ErrorCode::Forbidden, text))
     }
 
     /// Returns the migration, if there is one, and its last measurements by key.

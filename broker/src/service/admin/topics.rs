@@ -63,6 +63,7 @@ impl AdminService {
         };
         let result = self.on_leader(cx, &request.group, request, |group, term, deadline| async move {
             if let Some(topic) = group.topic(&command.namespace, &command.name) {
+                Box::pin(self.check_hold(&group, command)).await?;
                 self.broker.offer_all(&group, &topic, deadline).await?;
             }
             let (topic, servers) =
@@ -141,6 +142,7 @@ impl AdminService {
         command.retention_s = storable_retention(&group, command.retention_s)?;
         (topic.group, topic.message_type) = (group.name.clone(), command.message_type);
         let (lock, placement) = self.lock_for_placement(&group, &request, deadline).await?;
+        Box::pin(self.check_hold(&group, &command)).await?;
         let (keep_order, request) = (request.keep_order, request.topic.unwrap_or_default());
         command.placement = placement;
         let level = group.raft.status().feature_level;
@@ -215,14 +217,11 @@ pub(super) fn storable_retention(
     }
 }
 
-/// Validates the name in a request. That of a retry or dead-letter topic is accepted only along with a retention.
+/// Validates the name in a request, and the type of a retry or dead-letter topic.
 pub(super) fn check_name(request: &PutTopicRequest) -> Result<(), InvalidRequest> {
     let topic = resource(&request.namespace, &request.name);
-    if !is_derived(&topic.name) || request.retention_s.is_none() {
-        return validate::writable_topic(&topic);
-    }
     validate::topic(&topic)?;
-    match request.message_type.filter(|kind| *kind != MessageType::Normal as u32) {
+    match request.message_type.filter(|kind| *kind != MessageType::Normal as u32 && is_derived(&topic.name)) {
         Some(kind) => Err(BadRequest(format!(
             "retry and dead-letter topics are NORMAL, got {}",
             topic_type::name(kind)

@@ -10,6 +10,7 @@ use mq_client::Client;
 use mq_client::admin::Scope;
 use mq_client::admin::cluster::BrokerGroups;
 use mq_client::admin::{Admin, AdminError};
+use mq_remoting::migration::CLUSTER_ALIASES;
 use mq_runtime::host_port::{self, NAME_SERVER_VARIABLE};
 
 use crate::error::{CliError, CliResult};
@@ -50,6 +51,12 @@ pub(crate) struct GlobalOptions {
 }
 
 impl GlobalOptions {
+    /// Returns a producer that sends bodies as they are, so that the broker's limit applies to them.
+    pub(crate) fn producer(&self) -> CliResult<mq_client::ProducerBuilder> {
+        let limit = mq_protocol::internal::BODY_BYTES_LIMIT_MAX;
+        Ok(self.client()?.producer().compression(false).body_bytes_max(limit))
+    }
+
     pub(crate) fn client(&self) -> CliResult<Client> {
         let mut name_servers = split(self.namesrv.as_deref());
         let mut brokers = split(self.broker.as_deref());
@@ -181,6 +188,12 @@ impl GlobalOptions {
         self.compare_cluster_names().await
     }
 
+    /// Returns whether the cluster has inherited this name in a migration from RocketMQ.
+    async fn is_cluster_alias(&self, name: &str) -> bool {
+        let Some(admin) = self.admin().ok().filter(Admin::has_name_servers) else { return false };
+        admin.get_kv(CLUSTER_ALIASES, name).await.is_ok()
+    }
+
     /// Fails if the servers that respond belong to different clusters, or to another one than `-c` names.
     pub(crate) async fn compare_cluster_names(&self) -> CliResult {
         let reported = match self.admin()?.cluster_names().await {
@@ -190,6 +203,9 @@ impl GlobalOptions {
             Err(_) => return Ok(()),
         };
         let (expected, source) = match (&self.cluster_name, reported.first()) {
+            (Some(alias), Some((address, name))) if alias != name && self.is_cluster_alias(alias).await => {
+                (name, format!("{address} belongs to"))
+            }
             (Some(name), _) => (name, "-c specifies".to_owned()),
             (None, Some((address, name))) => (name, format!("{address} belongs to")),
             (None, None) => return Ok(()),

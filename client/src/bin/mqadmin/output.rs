@@ -34,9 +34,9 @@ fn write_line(text: impl AsRef<[u8]>) -> CliResult {
     written.map_err(|error| CliError::from_output(&error))
 }
 
-/// Writes a line to standard error.
+/// Writes a line to standard error. A terminal that has hung up does not end the command.
 pub(crate) fn note(text: impl std::fmt::Display) {
-    progress::suspend(|| eprintln!("{}", printable::lines(&text.to_string())));
+    let _ = progress::suspend(|| writeln!(std::io::stderr(), "{}", printable::lines(&text.to_string())));
 }
 
 /// Writes a warning to standard error.

@@ -6,6 +6,7 @@ use mq_protocol::cluster::NameMember;
 use mq_protocol::placement::writable_queues;
 use mq_protocol::topic_type::takes_fifo;
 use mq_protocol::v2::MessageType;
+use mq_remoting::migration::CLUSTER_ALIASES;
 use mq_remoting::routes::{self, BrokerGroup, PublishedPort, Queues, Registry};
 use mq_runtime::host_port;
 
@@ -41,6 +42,14 @@ impl Snapshot<'_> {
         ports
     }
 
+    /// Asks one leader, since all brokers should have the same setting.
+    pub(super) fn ignores_namespaces(&self) -> bool {
+        let live = self.tables.table.groups().filter(|group| !group.record().lost);
+        live.chain(self.tables.table.groups())
+            .find_map(|group| self.ports(group).remove(&0))
+            .is_some_and(|port| port.ignore_namespaces)
+    }
+
     fn group(&self, group: &Group) -> BrokerGroup {
         let (record, ports) = (group.record(), self.ports(group));
         let name = &record.broker_group;
@@ -63,6 +72,10 @@ impl Snapshot<'_> {
 impl Registry for Snapshot<'_> {
     fn cluster(&self) -> &str {
         self.cluster
+    }
+
+    fn cluster_aliases(&self) -> Vec<String> {
+        self.tables.kv.namespace(CLUSTER_ALIASES).map(|(name, _)| name.to_owned()).collect()
     }
 
     fn groups(&self) -> Vec<BrokerGroup> {

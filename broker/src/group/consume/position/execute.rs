@@ -13,9 +13,10 @@ use super::input::{Cursor, Done, Query, QueueState, Reader, Request};
 use super::lookup;
 use super::observed::{Collected, Observed};
 use super::rules::{self, Commit, Decision, Rejection, Step};
-use crate::group::consume::{ConsumeService, QueueRead};
+use crate::group::consume::{ConsumeService, QueueRead, Subscription};
 use crate::model::{BrokerError, ClientInfo, PullResponse, Resource};
 use crate::state::keys::{ProgressKey, SubscriptionKey};
+use crate::state::{SubscriptionGroup, Topic};
 
 /// A consumer counts as running for this long after a pull, which is longer than any long poll.
 const RUNNING_FOR: Duration = Duration::from_secs(40);
@@ -309,6 +310,23 @@ impl ConsumeService {
         self.with_state(key, Done::default(), |queue, observed| {
             observed.known_pulls(queue).map(|pulls| *pulls.span.end())
         })
+    }
+
+    /// Counts the write queues of a topic from which this leader has seen no consumer of a group pull or pop.
+    pub(crate) fn unread_queues(&self, group: &SubscriptionGroup, topic: &Topic) -> u32 {
+        let names = Subscription {
+            namespace: &topic.namespace,
+            group_namespace: &group.namespace,
+            group: &group.name,
+            topic: &topic.name,
+        };
+        if self.is_popping(names) {
+            return 0;
+        }
+        let (key, observed) = (SubscriptionKey::new(group, topic), self.observed());
+        let is_unread =
+            |queue: &u32| observed.queues.get(&key.queue(*queue)).is_none_or(|pulls| pulls.count == 0);
+        (0..topic.write_queue_count()).filter(is_unread).count() as u32
     }
 
     /// Returns the running consumers of a subscription that keep their own position and are not members of the group.

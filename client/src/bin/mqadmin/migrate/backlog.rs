@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use mq_protocol::cluster::{GetConsumerProgressRequest, ReadQueueRequest, TopicBacklog};
@@ -9,16 +10,19 @@ use mq_protocol::internal::FLAG_TRANSACTION_COMMITTED;
 use mq_protocol::message::Record;
 use mq_protocol::message::properties::find;
 use mq_protocol::names::RETRY_PREFIX;
-use mq_remoting::migration::{Direction, Kind, Move, Remainder};
+use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
 use mq_runtime::clock::SystemClock;
 use parking_lot::Mutex;
 
 use super::context::{Context, View};
+use super::remote::concurrently;
 use super::rocketmq::{Master, RocketMq};
 use super::{catalog, pending};
 use crate::error::CliResult;
 
 const SHORTEST_DELAY_MS: u64 = 1_000;
+/// A consumer that keeps up has committed a message by then. It covers the 10 s in which a slave adopts a permission.
+pub(super) const COMMIT_TIME: Duration = Duration::from_secs(20);
 
 /// A topic on its origin.
 #[derive(Clone, Debug, Default)]
@@ -28,12 +32,31 @@ pub(super) struct Backlog {
     pub end: u64,
 }
 
-/// For each broker, topic and queue, the latest offsets that hold only delayed and committed messages. Those may arrive for
-/// days after the producers have moved, and must not hold an ordered topic.
+/// A broker, a topic and a queue.
+type Key = (String, String, u32);
+
+/// Tells direct sends from delayed and committed messages. Those may arrive for days after the producers have moved, and
+/// must hold neither an ordered topic nor `--carry`.
 #[derive(Default)]
-pub(super) struct Sends(Mutex<BTreeMap<(String, String, u32), Range<u64>>>);
+pub(super) struct Sends {
+    /// The latest offsets without a direct send.
+    indirect: Mutex<BTreeMap<Key, Range<u64>>>,
+    /// Two earlier maximum offsets, and the time of the second.
+    earlier: Mutex<BTreeMap<Key, ([u64; 2], Instant)>>,
+}
 
 impl Sends {
+    /// Returns a maximum offset that a queue had at least [`COMMIT_TIME`] ago, or 0.
+    fn earlier_end(&self, (broker, topic, queue): (&str, &str, u32), end: u64) -> u64 {
+        let mut earlier = self.earlier.lock();
+        let (ends, at) =
+            earlier.entry((broker.to_owned(), topic.to_owned(), queue)).or_insert(([0, end], Instant::now()));
+        if at.elapsed() >= COMMIT_TIME {
+            (*ends, *at) = ([ends[1], end], Instant::now());
+        }
+        ends[0]
+    }
+
     /// Returns the maximum offset that a queue had when it was first seen, or last seen with a new direct send. `read`
     /// returns whether the batch at an offset has one, and the offset after it.
     async fn end(
@@ -43,18 +66,18 @@ impl Sends {
         read: impl AsyncFn(u64) -> CliResult<(bool, u64)>,
     ) -> CliResult<u64> {
         let key = (broker.to_owned(), topic.to_owned(), queue);
-        let mut indirect = self.0.lock().remove(&key).unwrap_or(end..end);
+        let mut indirect = self.indirect.lock().remove(&key).unwrap_or(end..end);
         while indirect.end < end {
             let (has_direct, next) = read(indirect.end).await?;
             indirect = if has_direct { end..end } else { indirect.start..next };
         }
-        Ok(self.0.lock().entry(key).or_insert(indirect).start)
+        Ok(self.indirect.lock().entry(key).or_insert(indirect).start)
     }
 }
 
 /// Returns whether RocketMQ appended a message to its queue when it was sent. An application that sends a consumed message
 /// again keeps its properties, so those alone do not tell.
-fn is_direct(record: &Record<'_>) -> bool {
+pub(super) fn is_direct(record: &Record<'_>) -> bool {
     let is_marked = ["REAL_TOPIC", "TIMER_OUT_MS"].iter().any(|key| find(record.properties, key).is_some());
     let has_waited = record.store_timestamp.saturating_sub(record.born_timestamp as u64) >= SHORTEST_DELAY_MS;
     record.system_flag & FLAG_TRANSACTION_COMMITTED == 0 && !(is_marked && has_waited)
@@ -81,29 +104,37 @@ pub(super) async fn measure(
         .all(|(topic, state)| state.has_moved() || view.old.copies(topic).next().is_none());
     // Until the producers have refreshed their routes, every message counts as a direct send.
     let refreshed = SystemClock::wall_now_ms().saturating_sub(view.store.source.route_refresh_ms);
-    let is_held = |topic: &str| {
-        let state = view.store.topics.get(topic).filter(|state| state.held);
-        state.and_then(|state| state.confirmed_at).is_some_and(|since| since <= refreshed)
+    let counting = |topic: &str| match view.store.topics.get(topic) {
+        Some(Move { frozen: Some(_), mark, .. }) => Counting::Frozen { end: mark.map_or(0, |mark| mark.end) },
+        Some(state) if state.confirmed_at.is_none_or(|since| since > refreshed) => Counting::All,
+        Some(state) if state.held => Counting::Direct,
+        Some(state) if state.stage >= Stage::Switched && cx.will_carry(view) => Counting::DirectOrOverdue,
+        _ => Counting::All,
     };
+    let is_frozen = |topic: &str| matches!(counting(topic), Counting::Frozen { .. });
     let masters = view.old.masters.iter().filter(|_| !forward.is_empty()).map(async |master| {
-        let pending = pending::count(&cx.scans, &view.old, master, all_have_moved).await?;
-        let mut parts = Vec::new();
-        for &topic in &forward {
-            let mut part = on_master(&view.old, master, topic, is_held(topic).then_some(&cx.sends)).await?;
-            let own = pending
-                .iter()
-                .filter(|(owner, remainder)| may_belong(view, topic, owner.as_deref(), remainder));
-            part.remaining.extend(own.map(|(_, remainder)| remainder.clone()));
-            parts.push((topic, part));
-        }
-        CliResult::Ok(parts)
+        let all_are_frozen = forward.iter().all(|topic| is_frozen(topic));
+        let pending = &pending::count(&cx.scans, (&view.old, master), all_have_moved, all_are_frozen).await?;
+        let parts = forward.iter().map(async |&topic| {
+            let mut part = on_master(cx, &view.old, master, topic, counting(topic)).await?;
+            let own = pending.iter().filter(|it| may_belong(view, topic, it.topic.as_deref(), &it.remainder));
+            part.remaining.extend(
+                own.filter(|it| !(it.is_copyable && is_frozen(topic))).map(|it| it.remainder.clone()),
+            );
+            Ok((topic, part))
+        });
+        concurrently(parts).await
     });
     let mut parts = try_join_all(masters).await?.concat();
     for group in view.new.inventory.groups.keys().filter(|_| !back.is_empty()) {
         let copies = on_raftmq(cx, group).await?;
-        for &topic in &back {
-            parts.push((topic, in_broker_group(cx, group, &copies, topic, is_held(topic)).await?));
-        }
+        let part = async |&topic| {
+            Ok((
+                topic,
+                in_broker_group(cx, group, &copies, topic, counting(topic) == Counting::Direct).await?,
+            ))
+        };
+        parts.extend(concurrently(back.iter().map(part)).await?);
     }
     for (topic, Backlog { mut remaining, end }) in parts {
         let is_abandoned = |group: &String| {
@@ -114,7 +145,7 @@ pub(super) async fn measure(
         });
         let total = found.entry(topic.to_owned()).or_default();
         total.remaining.extend(remaining);
-        total.end += end;
+        total.end = if let Counting::Frozen { end } = counting(topic) { end } else { total.end + end };
     }
     Ok(found)
 }
@@ -132,30 +163,48 @@ fn may_belong(view: &View, topic: &str, owner: Option<&str>, remainder: &Remaind
     }
 }
 
-/// With `sends`, the queues end at their last direct send, and later messages count as delayed.
+/// Which unconsumed messages of a topic are its backlog. The others count as delayed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Counting {
+    All,
+    /// Those up to the last direct send.
+    Direct,
+    /// Also those that a group which keeps up would have consumed. A freeze would deliver them again to the other groups.
+    DirectOrOverdue,
+    /// None, because they are copied. The end of the queues no longer matters, and stays at this value.
+    Frozen {
+        end: u64,
+    },
+}
+
 async fn on_master(
+    cx: &Context<'_>,
     old: &RocketMq,
     master: &Master,
     topic: &str,
-    sends: Option<&Sends>,
+    counting: Counting,
 ) -> CliResult<Backlog> {
-    let (groups, mut lags, mut total) = (old.subscribers(topic), BTreeMap::<_, u64>::new(), 0);
-    for queue in master.topics.get(topic).into_iter().flat_map(|config| config.queues()) {
-        let committed = |group: &str| master.committed(group, topic, queue).unwrap_or(0);
-        let slowest = groups.iter().map(|group| committed(group)).min().unwrap_or(u64::MAX);
-        let stored = master.stored(topic, queue, slowest).await?;
+    let (groups, mut lags, mut total) =
+        (Vec::from_iter(old.subscribers(topic)), BTreeMap::<_, u64>::new(), 0);
+    let config = master.topics.get(topic).filter(|_| !matches!(counting, Counting::Frozen { .. }));
+    for queue in config.into_iter().flat_map(|config| config.queues()) {
+        let stored = master.stored(topic, queue, master.slowest(&groups, topic, queue)).await?;
         let read = async |offset| {
             let (direct, next) = master.pull((topic, queue), offset, is_direct).await?;
             Ok((direct.contains(&true), next))
         };
-        let end = match sends {
-            Some(sends) => sends.end((&master.name, topic, queue), stored.end, read).await?,
-            None => stored.end,
-        };
+        let key = (master.name.as_str(), topic, queue);
+        let end =
+            if counting == Counting::All { stored.end } else { cx.sends.end(key, stored.end, read).await? };
+        let overdue =
+            if counting == Counting::DirectOrOverdue { cx.sends.earlier_end(key, stored.end) } else { 0 };
         for &group in &groups {
-            let next = committed(group).max(stored.start);
-            *lags.entry((Kind::Backlog, group)).or_default() += end.saturating_sub(next);
-            *lags.entry((Kind::Delayed, group)).or_default() += stored.end.saturating_sub(next.max(end));
+            let (next, limit) = (
+                cx.filters.next_needed(old, master, (topic, queue), group, &stored).await?,
+                end.max(overdue),
+            );
+            *lags.entry((Kind::Backlog, group)).or_default() += limit.saturating_sub(next);
+            *lags.entry((Kind::Delayed, group)).or_default() += stored.end.saturating_sub(next.max(limit));
         }
         total += end;
     }

@@ -78,6 +78,7 @@ pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
     view.new = cx.cluster().await?;
     let mut source = view.store.source.clone();
     source.masters.extend(view.old.masters.iter().map(|master| master.name.clone()));
+    source.clusters.extend(view.old.masters.iter().map(|master| master.cluster.clone()));
     source.finished &= view.old.topics().iter().all(|topic| view.store.topics.contains_key(*topic));
     view.store.put_source(&cx.admin, source).await?;
     for topic in view.old.topics() {

@@ -14,7 +14,10 @@ use mq_remoting::routes::READ_ONLY_GROUPS;
 use serde_json::json;
 
 use super::backlog::Sends;
+use super::carry::Wheels;
+use super::filters::Filters;
 use super::pending::Scans;
+use super::producers::Senders;
 use super::remote::{Pool, Server, SourceSecurity};
 use super::rocketmq::{Pools, RocketMq};
 use super::store::Store;
@@ -30,7 +33,12 @@ pub(super) struct Context<'a> {
     pub raftmq: Pool,
     pub scans: Scans,
     pub sends: Sends,
+    pub filters: Filters,
+    pub senders: Senders,
+    pub wheels: Wheels,
     pub dry_run: bool,
+    /// Whether `--carry` is given.
+    pub carries: bool,
 }
 
 pub(super) struct View {
@@ -81,8 +89,17 @@ impl<'a> Context<'a> {
             raftmq,
             scans: Scans::default(),
             sends: Sends::default(),
+            filters: Filters::default(),
+            senders: Senders::default(),
+            wheels: Wheels::default(),
             dry_run,
+            carries: false,
         })
+    }
+
+    /// Returns whether the messages that RocketMQ has yet to deliver are going to be copied.
+    pub(super) fn will_carry(&self, view: &View) -> bool {
+        self.carries || view.store.source.carry.is_some()
     }
 
     pub(super) async fn cluster_name(&self) -> CliResult<String> {

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
-use mq_remoting::migration::{Direction, Kind, MEASUREMENTS, Move, Remainder, Source, Stage};
+use mq_remoting::migration::{
+    CLUSTER_ALIASES, Carry, Direction, Kind, MEASUREMENTS, Move, Remainder, Source, Stage,
+};
 use mq_runtime::host_port::split_list;
 
 use super::context::{Context, View};
@@ -13,7 +15,7 @@ use super::report::Report;
 use super::rocketmq::RocketMq;
 use super::round::{self, Verdict};
 use super::store::{Store, repeatable};
-use super::{Change, backlog, catalog, check, dead_letters, finish, resume, routes};
+use super::{Change, backlog, catalog, check, copies, finish, resume, routes};
 use crate::error::{CliError, CliResult};
 use crate::options::{GlobalOptions, address_list, time_limit};
 use crate::output;
@@ -66,8 +68,10 @@ pub(super) async fn start(options: &GlobalOptions, arguments: &Start) -> CliResu
         cx.step(&groups, format!("would register at {name_servers}"));
         return Ok(());
     }
-    dead_letters::rewind(cx).await?;
+    // A restore may have lost earlier copies.
+    source.carry = source.carry.map(|carry| Carry { frozen_at: carry.frozen_at, ..Carry::default() });
     view.store.put_source(&cx.admin, source).await?;
+    copies::rewind(cx).await?;
     let round = async |view: &mut View| {
         let mut other = view.unknown();
         other.retain(|unknown| !is_finished || unknown.broker.is_none());
@@ -147,7 +151,7 @@ async fn abandon(cx: &Context<'_>, store: &mut Store) -> CliResult {
             store.put_topic(&cx.admin, topic, released.clone()).await?;
             routes::enforce_on_raftmq(&cx.cluster().await?, topic, &released).await?;
         }
-        if state.held && state.direction == Direction::Forward {
+        if state.holds_raftmq() {
             let verb = if cx.dry_run { "would release" } else { "released" };
             cx.step(topic, format!("{verb} the held messages, which may overtake those on RocketMQ"));
         }
@@ -224,10 +228,20 @@ async fn unreturned(cx: &Context<'_>, view: &View) -> CliResult<Report> {
     Ok(report)
 }
 
-/// Restores the retry topics, unless the migration is finished.
+/// Restores the retry topics and gives up RocketMQ's cluster names, unless the migration is finished.
 async fn call_off(cx: &Context<'_>, view: &mut View) -> CliResult {
     if !view.store.source.finished {
         finish::undo(cx, view).await?;
+        for alias in cx
+            .admin
+            .list_kv(CLUSTER_ALIASES)
+            .await?
+            .entries
+            .iter()
+            .filter(|it| view.store.source.clusters.contains(&it.key))
+        {
+            cx.admin.delete_kv(CLUSTER_ALIASES, &alias.key, None).await.map_err(repeatable)?;
+        }
         let topics = view.new.inventory.topic_names().into_iter();
         for (_, topic) in topics.filter(|(_, topic)| topic.starts_with(DEAD_LETTER_PREFIX)) {
             output::warning(format!("the dead letters in {topic} stay on RaftMQ"));
@@ -237,7 +251,7 @@ async fn call_off(cx: &Context<'_>, view: &mut View) -> CliResult {
 }
 
 async fn delete_state(cx: &Context<'_>, store: &Store) -> CliResult {
-    for namespace in [MEASUREMENTS, dead_letters::PROGRESS] {
+    for namespace in [MEASUREMENTS, copies::PROGRESS] {
         for entry in cx.admin.list_kv(namespace).await?.entries {
             cx.admin.delete_kv(namespace, &entry.key, None).await.map_err(repeatable)?;
         }

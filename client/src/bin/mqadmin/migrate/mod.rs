@@ -4,15 +4,19 @@
 //! stages, and stores the next stage only if it has seen everything that the stage needs. So a command can stop anywhere.
 
 mod backlog;
+mod carry;
 mod catalog;
 mod check;
 mod consumers;
 mod context;
+mod copies;
 mod dead_letters;
+mod filters;
 mod finish;
 mod join;
 mod moving;
 mod pending;
+mod producers;
 mod remote;
 mod report;
 mod resume;
@@ -25,10 +29,11 @@ mod store;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::context::Context;
 use self::remote::SourceSecurity;
-use crate::error::CliResult;
+use crate::error::{CliError, CliResult};
 use crate::options::{GlobalOptions, time_limit};
 
 #[derive(Debug, Subcommand)]
@@ -45,7 +50,7 @@ pub(crate) enum MigrateCommand {
     /// Show each topic's stage and what remains; exits with 4 if a server does not respond
     Status(SourceSecurity),
     /// Verify that RocketMQ has nothing left to deliver, and copy its dead letters
-    Finish(Change),
+    Finish(finish::Finish),
     /// Withdraw from RocketMQ's name servers, after `finish` or after every topic has moved back
     Leave(join::Leave),
 }
@@ -81,6 +86,10 @@ pub(crate) async fn run(options: &GlobalOptions, command: &MigrateCommand) -> Cl
     if !command.is_standalone(options) {
         context::require_name_servers(options).await?;
     }
+    // These commands pause deliveries, so they outlast a lost terminal. `--within` still ends them.
+    let pauses =
+        matches!(command, MigrateCommand::Move(_) | MigrateCommand::Back(_) | MigrateCommand::Finish(_));
+    let _ignored = pauses.then(|| signal(SignalKind::hangup())).transpose().map_err(CliError::failed)?;
     match command {
         MigrateCommand::Check(arguments) => {
             check::run(options, arguments, command.is_standalone(options)).await
@@ -89,7 +98,7 @@ pub(crate) async fn run(options: &GlobalOptions, command: &MigrateCommand) -> Cl
         MigrateCommand::Move(arguments) => moving::forward(options, arguments).await,
         MigrateCommand::Back(arguments) => moving::back(options, arguments).await,
         MigrateCommand::Status(security) => round::status(&Context::new(options, security, false)?).await,
-        MigrateCommand::Finish(change) => finish::run(options, change).await,
+        MigrateCommand::Finish(arguments) => finish::run(options, arguments).await,
         MigrateCommand::Leave(arguments) => join::leave(options, arguments).await,
     }
 }

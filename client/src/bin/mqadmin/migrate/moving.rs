@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args, ValueEnum};
-use mq_remoting::migration::{Direction, Move, Stage};
+use mq_remoting::migration::{Direction, Move, Source, Stage};
 
 use super::context::{Context, View, name};
 use super::report::Report;
@@ -23,6 +23,9 @@ pub(crate) struct Forward {
     /// of other types, except MIXED]
     #[arg(long)]
     unordered: bool,
+    /// Do not wait for the retries, delayed messages and timers on RocketMQ, which `finish --carry` copies
+    #[arg(long, conflicts_with = "until")]
+    carry: bool,
     #[command(flatten)]
     selection: Selection,
 }
@@ -46,6 +49,9 @@ pub(crate) struct Selection {
     /// and retries, which are lost to them
     #[arg(long, value_name = "GROUP", value_delimiter = ',')]
     abandon: Vec<String>,
+    /// Consumer or producer groups that need not reach the other cluster before the sends move, separated by commas
+    #[arg(long, value_name = "GROUP", value_delimiter = ',')]
+    skip_check: Vec<String>,
     #[command(flatten)]
     change: Change,
 }
@@ -61,29 +67,32 @@ struct Request<'a> {
     selection: &'a Selection,
     direction: Direction,
     ordered: Option<bool>,
+    carries: bool,
 }
 
 pub(super) async fn forward(
     options: &GlobalOptions,
-    Forward { ordered, unordered, selection }: &Forward,
+    Forward { ordered, unordered, carry, selection }: &Forward,
 ) -> CliResult {
     Request {
         selection,
         direction: Direction::Forward,
         ordered: (*ordered || *unordered).then_some(*ordered),
+        carries: *carry,
     }
     .run(options)
     .await
 }
 
 pub(super) async fn back(options: &GlobalOptions, selection: &Selection) -> CliResult {
-    Request { selection, direction: Direction::Back, ordered: None }.run(options).await
+    Request { selection, direction: Direction::Back, ordered: None, carries: false }.run(options).await
 }
 
 impl Request<'_> {
     async fn run(&self, options: &GlobalOptions) -> CliResult {
         let Selection { change, until, .. } = self.selection;
-        let cx = &Context::new(options, &change.security, change.dry_run)?;
+        let cx =
+            &Context { carries: self.carries, ..Context::new(options, &change.security, change.dry_run)? };
         let goal = match until {
             Goal::Reading => Stage::Reading,
             Goal::Switched => Stage::Switched,
@@ -99,6 +108,11 @@ impl Request<'_> {
             if view.store.source.finished && view.old.has_stopped() {
                 return Err(CliError::rejected(
                     "the migration is finished, and RocketMQ's brokers have stopped",
+                ));
+            }
+            if self.direction == Direction::Back && view.store.source.carry.is_some() {
+                return Err(CliError::rejected(
+                    "`finish --carry` has frozen RocketMQ, which would deliver the copied messages again; no topic can move back",
                 ));
             }
             if !view.unknown().is_empty() {
@@ -142,7 +156,7 @@ impl Request<'_> {
         view: &View,
         mut topics: BTreeMap<String, Move>,
     ) -> CliResult<BTreeMap<String, Move>> {
-        let Selection { abandon, pause, .. } = self.selection;
+        let Selection { abandon, pause, skip_check, .. } = self.selection;
         self.check_names(view, &topics).await?;
         if self.direction == Direction::Back {
             let unmoved = topics.extract_if(.., |_, state| state.stage == Stage::Announced);
@@ -175,6 +189,7 @@ impl Request<'_> {
                 .map_err(|reason| CliError::rejected(format!("topic {topic}: {reason}")))?;
             state.pause |= *pause && state.ordered;
             state.abandoned.extend(abandon.iter().cloned());
+            state.unchecked.extend(skip_check.iter().cloned());
             if state.ordered && (state.stage <= Stage::Reading || reverses_while_closing) {
                 limit_masters(view, topic, state, had_moved)?;
             }
@@ -200,7 +215,7 @@ impl Request<'_> {
             return Err(CliError::not_found(format!("--abandon: there is no consumer group {group:?}")));
         }
         if self.selection.all && !abandon.is_empty() {
-            let connected = consumers::connected(&view.old).await?;
+            let connected = view.old.connected().await?;
             if let Some(group) = abandon.iter().find(|group| connected.contains_key(group.as_str())) {
                 return Err(CliError::usage(format!(
                     "consumer group {group} is running; name the topics that it no longer reads with --topic"
@@ -244,6 +259,9 @@ impl Request<'_> {
     async fn begin(&self, cx: &Context<'_>, view: &mut View, topics: &BTreeMap<String, Move>) -> CliResult {
         if self.direction == Direction::Back && !topics.is_empty() {
             finish::undo(cx, view).await?;
+            view.store
+                .put_source(&cx.admin, Source { was_finished: false, ..view.store.source.clone() })
+                .await?;
         }
         for (topic, state) in topics {
             if state.ordered && state.stage == Stage::Announced {
@@ -267,7 +285,7 @@ async fn warn_of_abandoned(
     topics: &BTreeMap<String, Move>,
     groups: &[String],
 ) -> CliResult {
-    let connected = consumers::connected(&view.old).await?;
+    let connected = view.old.connected().await?;
     let topics = Vec::from_iter(topics.iter().map(|(topic, state)| (topic.as_str(), state)));
     for (topic, backlog) in backlog::measure(cx, view, &topics).await? {
         for group in groups {

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use futures::FutureExt as _;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use mq_client::Tls;
+use mq_client::admin::cluster::CONCURRENT_REQUESTS;
 use mq_protocol::signature::SigningKey;
 use mq_remoting::peer::{Handshake, Peer};
 use mq_remoting::{Client, Frame, fastjson, response};
@@ -60,6 +61,13 @@ impl SourceSecurity {
             format!("set {ACCESS_KEY_VARIABLE} and {SECRET_KEY_VARIABLE} to an administrator of RocketMQ");
         Ok(Pool { advice, ..Pool::new(options, keys, tls.transpose().map_err(CliError::usage)?) })
     }
+}
+
+/// Awaits several tasks at a time, and returns their results in order.
+pub(super) async fn concurrently<T>(
+    tasks: impl Iterator<Item = impl Future<Output = CliResult<T>>>,
+) -> CliResult<Vec<T>> {
+    futures::stream::iter(tasks).buffered(CONCURRENT_REQUESTS).try_collect().await
 }
 
 /// One connection to each server, all with the same credentials.

@@ -11,7 +11,7 @@ use mq_runtime::clock::SystemClock;
 use serde_json::json;
 
 use super::context::Context;
-use super::stages::needs_backlog;
+use super::stages::{needs_backlog, waits_for_carry};
 use super::store::Store;
 use crate::error::{CliError, CliResult};
 use crate::{output, printable};
@@ -79,6 +79,8 @@ impl Report {
     pub(super) fn disruption(&self) -> Option<&'static str> {
         if self.states().any(|state| state.stage == Stage::Closing) {
             Some("sends to the closing topics can fail")
+        } else if self.source.carry.is_some_and(|carry| !carry.is_complete) && !self.source.finished {
+            Some("RocketMQ's retries and delayed messages are not delivered")
         } else {
             self.states().any(|state| state.held).then_some("the held topics deliver no new messages")
         }
@@ -87,7 +89,19 @@ impl Report {
     pub(super) fn failure(&self, is_stuck: bool) -> CliError {
         let advice = if is_stuck { "complete the moves first" } else { "repeat the command to continue" };
         let disruption = self.disruption().map(|text| format!(". Until then, {text}")).unwrap_or_default();
-        CliError::unavailable(format!("not complete ({}); {advice}{disruption}", self.summary()))
+        let ends =
+            self.of_topics().map(|(_, remainder)| remainder).chain(&self.other).filter_map(|it| it.until);
+        let end = ends
+            .max()
+            .map(|end| format!("; pending messages last until {}", printable::time(end)))
+            .unwrap_or_default();
+        let carry = if self.waits_for_carry() { ", or add --carry to copy them to RaftMQ" } else { "" };
+        CliError::unavailable(format!("not complete ({}){end}; {advice}{carry}{disruption}", self.summary()))
+    }
+
+    fn waits_for_carry(&self) -> bool {
+        self.source.carry.is_none()
+            && self.topics.values().any(|(state, remaining)| waits_for_carry(state, remaining))
     }
 
     pub(super) async fn publish(&self, cx: &Context<'_>) -> CliResult {
@@ -121,7 +135,7 @@ impl Report {
         let topics = self.topics.iter().map(|(topic, (state, remaining))| {
             json!({
                 "topic": topic, "stage": state.stage, "direction": state.direction, "ordered": state.ordered,
-                "held": state.held, "abandoned": state.abandoned, "remaining": remaining,
+                "held": state.held, "abandoned": state.abandoned, "frozen": state.frozen.is_some(), "remaining": remaining,
             })
         });
         let Source { name_servers, finished, .. } = &self.source;
@@ -155,6 +169,11 @@ impl Report {
         if moving.any(|(_, remaining)| remaining.iter().any(|remainder| remainder.kind == Kind::Backlog)) {
             output::note(
                 "if a group with a backlog is stopped, start it, or give up its messages with --abandon GROUP",
+            );
+        }
+        if self.waits_for_carry() {
+            output::note(
+                "`move --carry` leaves retries, delayed messages and timers to `finish --carry`, which copies them",
             );
         }
         Ok(())

@@ -32,7 +32,7 @@ pub(super) async fn reconcile(cx: &Context<'_>, view: &mut View, source: &mut So
         }
     }
     if view.store.topics.values().any(|state| state.direction == Direction::Back) {
-        (source.finished, source.retry_topics) = (false, None);
+        (source.finished, source.was_finished, source.retry_topics) = (false, false, None);
     }
     for group in view.old.groups().into_iter().filter(|_| source.retry_topics.is_none()) {
         reopen(cx, view, &format!("{RETRY_PREFIX}{group}"), &finish::opening(view)).await?;
@@ -117,7 +117,7 @@ fn returned(state: &Move, Reopened { open, all, only, has_backlog }: &Reopened) 
             closed.join(", ")
         ));
     }
-    if *has_backlog && state.held && state.direction == Direction::Forward {
+    if *has_backlog && state.holds_raftmq() {
         return Err(
             "it takes sends on RocketMQ again, and the backup has held messages that belong between RocketMQ's; if it \
              has moved back, skip them with `mqadmin skipAccumulatedMessage`, otherwise make it read-only on RocketMQ"

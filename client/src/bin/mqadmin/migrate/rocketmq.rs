@@ -13,8 +13,10 @@ use mq_remoting::migration::Source;
 use mq_remoting::{Frame, delay_levels, request, response};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use tokio::sync::OnceCell;
 
-use super::remote::{Pool, Server};
+use super::consumers::{self, Members};
+use super::remote::{Pool, Server, concurrently};
 use crate::error::{CliError, CliResult};
 use crate::metadata::{expand_references, is_system_group, is_system_topic};
 
@@ -36,6 +38,7 @@ pub(super) struct RocketMq {
     pub without_master: Vec<String>,
     /// The servers that did not respond, with the name of each broker.
     pub failures: Vec<(Option<String>, CliError)>,
+    connected: OnceCell<BTreeMap<String, Members>>,
 }
 
 pub(super) struct Master {
@@ -98,6 +101,7 @@ impl RocketMq {
             masters: Vec::new(),
             without_master: Vec::new(),
             failures: Vec::new(),
+            connected: OnceCell::new(),
         };
         let listings = source.name_servers.iter().map(async |address| {
             let server = pools.name_servers.server("name server", address);
@@ -210,7 +214,30 @@ impl RocketMq {
     }
 
     pub(super) fn has_group(&self, group: &str) -> bool {
-        !is_system_group(group) && self.masters.iter().any(|master| master.groups.contains_key(group))
+        self.group(group).is_some()
+    }
+
+    /// Returns the name of an application's consumer group, if it exists.
+    pub(super) fn group(&self, group: &str) -> Option<&str> {
+        let found = self.masters.iter().find_map(|master| master.groups.get_key_value(group));
+        found.map(|(name, _)| name.as_str()).filter(|name| !is_system_group(name))
+    }
+
+    /// Returns the consumer group of a retry topic, and for that of a POP consumer also the original topic.
+    pub(super) fn retry_owner<'a>(&self, topic: &'a str) -> Option<(&'a str, Option<&'a str>)> {
+        // The name is `%RETRY%group`, or for POP `%RETRY%group_topic`, and both parts can contain the separator.
+        let rest = topic.strip_prefix(RETRY_PREFIX)?;
+        if self.has_group(rest) {
+            return Some((rest, None));
+        }
+        let mut splits = rest.match_indices(['_', '+']).map(|(at, _)| (&rest[..at], &rest[at + 1..]));
+        let (group, origin) = splits.find(|(group, origin)| self.subscribers(origin).contains(group))?;
+        Some((group, Some(origin)))
+    }
+
+    /// Returns the groups that have members on any master. Only the first call asks.
+    pub(super) async fn connected(&self) -> CliResult<&BTreeMap<String, Members>> {
+        self.connected.get_or_try_init(|| consumers::connected(self)).await
     }
 }
 
@@ -263,6 +290,26 @@ impl Master {
         self.setting("messageDelayLevel").unwrap_or(delay_levels::DEFAULT)
     }
 
+    /// Returns the delay of a level. Levels count from 1.
+    pub(super) fn delay_ms(&self, level: u32) -> u64 {
+        delay_levels::delay_ms(self.delay_levels(), level.into())
+    }
+
+    pub(super) fn number(&self, key: &str) -> Option<u64> {
+        self.setting(key)?.parse().ok()
+    }
+
+    pub(super) fn has_timers(&self) -> bool {
+        self.is_enabled("timerWheelEnable")
+    }
+
+    /// Returns all queues with their topics.
+    pub(super) fn queues(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.topics
+            .iter()
+            .flat_map(|(topic, config)| config.queues().map(move |queue| (topic.as_str(), queue)))
+    }
+
     /// Returns the broker's own permission, which limits those of its topics in routes.
     pub(super) fn permission(&self) -> u32 {
         self.setting("brokerPermission").and_then(|value| value.parse().ok()).unwrap_or(READ | WRITE)
@@ -270,6 +317,11 @@ impl Master {
 
     pub(super) fn committed(&self, group: &str, topic: &str, queue: u32) -> Option<u64> {
         (*self.offsets.get(&format!("{topic}@{group}"))?.get(&queue.cast_signed())?).try_into().ok()
+    }
+
+    /// Returns the lowest offset of `groups` in a queue.
+    pub(super) fn slowest(&self, groups: &[&str], topic: &str, queue: u32) -> u64 {
+        groups.iter().map(|group| self.committed(group, topic, queue).unwrap_or(0)).min().unwrap_or(u64::MAX)
     }
 
     /// Returns the offsets that a queue stores from `from` on. The end is the queue's, even if the range is empty.
@@ -288,10 +340,24 @@ impl Master {
     /// Converts a batch of the messages from a stored offset on. Returns them and the next offset.
     pub(super) async fn pull<T>(
         &self,
-        (topic, queue): (&str, u32),
+        queue: (&str, u32),
         offset: u64,
         convert: impl Fn(&Record<'_>) -> T,
     ) -> CliResult<(Vec<T>, u64)> {
+        self.pull_tags(queue, offset, "*", convert).await
+    }
+
+    /// Like [`Self::pull`], but may leave out the messages that have none of `tags`.
+    pub(super) async fn pull_tags<T>(
+        &self,
+        (topic, queue): (&str, u32),
+        offset: u64,
+        tags: &str,
+        convert: impl Fn(&Record<'_>) -> T,
+    ) -> CliResult<(Vec<T>, u64)> {
+        let failed = |reason: String| {
+            self.server.unavailable(format!("failed to read {topic} at offset {offset}: {reason}"))
+        };
         let request = Frame::request(request::PULL_MESSAGE)
             .with("consumerGroup", READER_GROUP)
             .with("topic", topic)
@@ -301,23 +367,56 @@ impl Master {
             .with("sysFlag", PULL_WITH_SUBSCRIPTION)
             .with("commitOffset", 0)
             .with("suspendTimeoutMillis", 0)
-            .with("subscription", "*")
+            .with("subscription", tags)
             .with("subVersion", 0)
             .with("expressionType", "TAG");
-        let frame = self.server.exchange(request, &[response::PULL_RETRY_IMMEDIATELY]).await?;
-        let failed = |reason: String| {
-            self.server.unavailable(format!("failed to read {topic} at offset {offset}: {reason}"))
+        let is_readable = self
+            .topics
+            .get(topic)
+            .is_some_and(|config| config.perm & READ != 0 && queue < config.read_queue_nums);
+        let expected = [response::PULL_RETRY_IMMEDIATELY, response::NO_PERMISSION];
+        let pulled = if is_readable { Some(self.server.exchange(request, &expected).await?) } else { None };
+        let (frames, next) = match pulled.filter(|frame| frame.code != response::NO_PERMISSION) {
+            Some(frame) => {
+                let next = frame.number("nextBeginOffset").unwrap_or(0);
+                (vec![frame], next)
+            }
+            None => self.view((topic, queue), offset).await?,
         };
-        let (mut messages, mut rest) = (Vec::new(), &frame.body[..]);
-        while !rest.is_empty() {
-            let (bytes, after) = rest.split_at(total_size(rest).map_err(|error| failed(error.to_string()))?);
-            messages.push(convert(&Record::parse(bytes).map_err(|error| failed(error.to_string()))?));
-            rest = after;
+        if next <= offset {
+            return Err(failed(
+                frames.first().map_or_else(|| "no message".to_owned(), |frame| frame.remark.clone()),
+            ));
         }
-        match frame.number("nextBeginOffset") {
-            Ok(next) if next > offset => Ok((messages, next)),
-            _ => Err(failed(frame.remark)),
+        let mut messages = Vec::new();
+        for mut rest in frames.iter().map(|frame| &frame.body[..]) {
+            while !rest.is_empty() {
+                let (bytes, after) =
+                    rest.split_at(total_size(rest).map_err(|error| failed(error.to_string()))?);
+                messages.push(convert(&Record::parse(bytes).map_err(|error| failed(error.to_string()))?));
+                rest = after;
+            }
         }
+        Ok((messages, next))
+    }
+
+    /// Reads a batch one message at a time, by log offset. Unlike a pull, this needs no read permission and no read queue.
+    async fn view(&self, (topic, queue): (&str, u32), offset: u64) -> CliResult<(Vec<Frame>, u64)> {
+        let request = Frame::request(request::QUERY_CONSUME_QUEUE)
+            .with("topic", topic)
+            .with("queueId", queue)
+            .with("index", offset)
+            .with("count", PULL_BATCH);
+        let frame = self.server.call(request).await?;
+        // The body is empty if retention has deleted the offset.
+        let listing: Value = if frame.body.is_empty() { Value::Null } else { self.server.parse(&frame)? };
+        let views = listing["queueData"].as_array().into_iter().flatten().map(|entry| {
+            let request = Frame::request(request::VIEW_MESSAGE_BY_ID).with("topic", topic);
+            self.server.call(request.with("offset", &entry["physicOffset"]))
+        });
+        let frames = concurrently(views).await?;
+        let next = offset + frames.len() as u64;
+        Ok((frames, next))
     }
 
     /// Changes a topic's permission. The request must repeat all other settings except the attributes.

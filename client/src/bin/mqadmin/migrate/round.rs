@@ -7,10 +7,11 @@ use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
 use mq_runtime::clock::SystemClock;
 
 use super::context::{Context, View};
+use super::remote::concurrently;
 use super::report::Report;
 use super::stages::{self, MayClose, Observation, Times};
 use super::store::Store;
-use super::{backlog, catalog, consumers, dead_letters, finish, routes};
+use super::{backlog, carry, catalog, consumers, dead_letters, finish, producers, routes};
 use crate::error::{CliError, CliResult};
 use crate::output;
 use crate::progress::Progress;
@@ -32,6 +33,8 @@ pub(super) enum Verdict {
     Waiting,
     /// Permissions are changing, so the next round should follow at once.
     Changing,
+    /// Only this command delivers the messages of a frozen RocketMQ, so it goes on past its time.
+    Carrying,
     /// Only another command can help.
     Stuck,
 }
@@ -39,7 +42,7 @@ pub(super) enum Verdict {
 /// Repeats `round` until it is done or `deadline` has passed, and prints its last report. A dry run has one round.
 pub(super) async fn repeat(
     cx: &Context<'_>,
-    (label, deadline): (&str, Instant),
+    (label, mut deadline): (&str, Instant),
     mut round: impl AsyncFnMut(&mut View) -> CliResult<(Verdict, Report)>,
 ) -> CliResult {
     let progress = Progress::start(label);
@@ -56,6 +59,7 @@ pub(super) async fn repeat(
         }
         if report.is_unknown() {
             cx.scans.clear();
+            cx.filters.clear();
         }
         let is_closed = report.states().any(|state| state.stage == Stage::Closing);
         // A round that fails leaves a change of permissions as incomplete as it was.
@@ -64,6 +68,9 @@ pub(super) async fn repeat(
                 true => OVERTIME + Duration::from_millis(2 * report.source.route_refresh_ms),
                 false => Duration::ZERO,
             };
+        }
+        if verdict == Verdict::Carrying {
+            deadline = deadline.max(Instant::now() + OVERTIME);
         }
         if matches!(verdict, Verdict::Done | Verdict::Stuck)
             || cx.dry_run
@@ -89,7 +96,7 @@ pub(super) async fn repeat(
         }
         let interval = match verdict {
             Verdict::Changing => URGENT_INTERVAL,
-            _ if is_closed => INTERVAL,
+            _ if is_closed || verdict == Verdict::Carrying => INTERVAL,
             _ => began.elapsed().clamp(INTERVAL, INTERVAL_MAX),
         };
         tokio::time::sleep(interval).await;
@@ -142,18 +149,19 @@ async fn observe(
         )
     };
     let mut consumers = consumers::missing(cx, view, &those(&|state| state.stage <= Stage::Reading)).await?;
+    let arriving = those(&|state| (state.direction, state.stage) == (Direction::Forward, Stage::Reading));
+    let (mut idle, mut stranded) =
+        (consumers::idle(cx, view, &arriving).await?, producers::stranded(cx, view, &arriving).await?);
     let mut backlogs =
         backlog::measure(cx, view, &those(&|state| in_full || stages::needs_backlog(state))).await?;
-    let mut observations = Vec::new();
-    for (topic, state) in topics {
-        let routes = compare_routes(view, topic, state).await?;
-        observations.push(Observation {
-            routes,
-            consumers: consumers.remove(topic).unwrap_or_default(),
-            backlog: backlogs.remove(topic),
-        });
-    }
-    Ok(observations)
+    let routes = concurrently(topics.iter().map(|(topic, state)| compare_routes(view, topic, state))).await?;
+    let observation = |(topic, routes): (&String, _)| Observation {
+        routes,
+        consumers: consumers.remove(topic).unwrap_or_default(),
+        clients: [idle.remove(topic), stranded.remove(topic)].into_iter().flatten().flatten().collect(),
+        backlog: backlogs.remove(topic),
+    };
+    Ok(topics.keys().zip(routes).map(observation).collect())
 }
 
 /// Reports what remains of some topics, and changes nothing.
@@ -213,7 +221,8 @@ pub(super) async fn advance(
         };
         let (next, waits) = stages::advance(state, &seen, times, goal, may_close);
         closing += usize::from((state.stage, next.stage) == (Stage::Reading, Stage::Closing));
-        is_done &= next.stage >= goal && seen.routes.remaining.is_empty();
+        let has_arrived = next.stage >= goal || cx.will_carry(view) && stages::waits_for_carry(&next, &waits);
+        is_done &= has_arrived && seen.routes.remaining.is_empty();
         decided.push((topic, state, next, waits));
     }
     let opening = decided.iter().filter(|(_, state, next, _)| {
@@ -246,6 +255,7 @@ pub(super) async fn enforce(
     view: &mut View,
     topics: &mut BTreeMap<String, Move>,
 ) -> CliResult<bool> {
+    carry::restart_if_readable(cx, view).await?;
     let mut has_changed = false;
     for (topic, state) in topics.iter_mut().filter(|(_, state)| state.stage != Stage::Announced) {
         for (master, copy) in view.old.copies(topic) {
@@ -281,6 +291,9 @@ pub(super) async fn status(cx: &Context<'_>) -> CliResult {
                 .values_mut()
                 .for_each(|(_, remaining)| remaining.retain(|wait| wait.kind != Kind::LateSends));
         }
+        if !view.old.masters.is_empty() {
+            report.other.extend(carry::remaining(cx, &view).await?);
+        }
         report.other.extend(dead_letters::remaining(cx, &view).await?);
         CliResult::Ok(report)
     };
@@ -293,7 +306,7 @@ pub(super) async fn status(cx: &Context<'_>) -> CliResult {
     drop(progress);
     report.publish(cx).await?;
     if let Some(disruption) = report.disruption() {
-        output::warning(format!("{disruption}; if no `move` or `back` is running, repeat it"));
+        output::warning(format!("{disruption}; if the last command is no longer running, repeat it"));
     }
     if store.source.finished {
         output::note(match report.of_topics().next().is_none() && report.other.is_empty() {

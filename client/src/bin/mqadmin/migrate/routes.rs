@@ -61,7 +61,7 @@ pub(super) async fn enforce_on_rocketmq(old: &RocketMq, topic: &str, state: &Mov
 
 /// Returns the steps that hold or release the copy of an ordered topic on RaftMQ.
 fn holds(new: &Cluster, topic: &str, state: &Move) -> Vec<Step> {
-    let is_readable = !(state.held && state.direction == Direction::Forward);
+    let is_readable = !state.holds_raftmq();
     let copies = new
         .inventory
         .topic(&name(topic))

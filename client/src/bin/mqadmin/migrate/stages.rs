@@ -16,6 +16,8 @@ pub(super) struct Observation {
     pub routes: Differences,
     /// The consumers that have not reached the destination.
     pub consumers: Vec<Remainder>,
+    /// The consumers that do not read the destination's queues, and the producers that could not send to them.
+    pub clients: Vec<Remainder>,
     /// Required if [`needs_backlog`].
     pub backlog: Option<Backlog>,
 }
@@ -52,6 +54,11 @@ pub(super) fn needs_backlog(state: &Move) -> bool {
     state.stage >= Stage::Switched || state.stage == Stage::Reading && state.ordered
 }
 
+/// Returns whether a move waits only for messages that `finish --carry` copies.
+pub(super) fn waits_for_carry(state: &Move, waits: &[Remainder]) -> bool {
+    state.has_moved() && !waits.is_empty() && waits.iter().all(|wait| wait.kind.can_be_carried())
+}
+
 /// Returns the next state, which is not past `goal`, and what keeps the move in its stage.
 pub(super) fn advance(
     state: &Move,
@@ -60,7 +67,8 @@ pub(super) fn advance(
     goal: Stage,
     may_close: MayClose,
 ) -> (Move, Vec<Remainder>) {
-    let (mut next, mut waits) = (state.clone(), [&seen.routes.remaining[..], &seen.consumers].concat());
+    let (mut next, mut waits) =
+        (state.clone(), [&seen.routes.remaining[..], &seen.consumers, &seen.clients].concat());
     if seen.routes.remaining.is_empty() {
         next.confirmed_at.get_or_insert(times.observed);
     } else if state.stage < Stage::Switched || seen.routes.misdirects_sends {
@@ -88,9 +96,7 @@ pub(super) fn advance(
     }
     if state.stage >= Stage::Switched {
         // Delays, transactions and retries have no place in the order of a key.
-        next.held &= waits.iter().any(|wait| {
-            !matches!(wait.kind, Kind::Delayed | Kind::Timers | Kind::Transactions | Kind::Retries)
-        });
+        next.held &= waits.iter().any(|wait| !wait.kind.can_be_carried() && wait.kind != Kind::Transactions);
         next.stage = if waits.is_empty() { Stage::Drained } else { Stage::Switched };
     } else if waits.is_empty() && state.stage < goal {
         let stage = match state.stage {
@@ -157,6 +163,7 @@ pub(super) fn reverse(state: &Move, direction: Direction) -> Result<Move, String
         held: false,
         pause: false,
         abandoned: BTreeSet::new(),
+        unchecked: BTreeSet::new(),
         confirmed_at: None,
         mark: None,
         ..state.clone()

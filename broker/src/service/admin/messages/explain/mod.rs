@@ -55,6 +55,7 @@ impl AdminService {
                 dead_letters: own_topic(DEAD_LETTER_PREFIX),
                 clients: self.consumers(&view, &consumer),
                 problems: self.problems_in(group.open()?, &consumer, &topic),
+                is_held: self.broker.cluster.migration.holds(&topic.namespace, &topic.name),
                 now: group.raft.now(),
                 lease_now: group.raft.lease_now(),
                 by: by.clone(),
@@ -84,7 +85,9 @@ impl AdminService {
         let diagnosis = Diagnosis::new(&self.broker);
         let mut problems = diagnosis.problems(open, group);
         problems.retain(|problem| problem.topic.is_empty() || problem.topic == topic.name);
-        problems.extend(diagnosis.has_dropped(&open.view, group, topic).then(|| Diagnosis::dropped(topic)));
+        if diagnosis.has_dropped(&open.view, group, topic) {
+            problems.extend(diagnosis.dropped(&open.view, group, topic));
+        }
         problems
     }
 }
@@ -110,6 +113,8 @@ struct Inquiry {
     dead_letters: Option<Arc<Topic>>,
     clients: Vec<Consumer>,
     problems: Vec<ConsumerProblem>,
+    /// Whether a migration keeps the topic unreadable.
+    is_held: bool,
     now: u64,
     lease_now: u64,
     deadline: Instant,

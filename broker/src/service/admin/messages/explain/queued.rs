@@ -217,6 +217,10 @@ impl Inquiry {
     fn obstacle(&self, item: &Item, clients: &[&Consumer]) -> Option<Explanation> {
         Some(if !self.consumer.consume_enabled {
             verdict(State::ConsumptionDisabled, "Consumption is disabled for the consumer group.")
+        } else if !item.topic.readable() && self.is_held {
+            let reason = "The ordered move from RocketMQ holds the topic until its earlier messages are consumed there. \
+                          If no `mqadmin migrate move` is running, repeat it.";
+            verdict(State::ConsumptionDisabled, reason)
         } else if !item.topic.readable() {
             verdict(State::ConsumptionDisabled, "The topic has no read permission.")
         } else if clients.is_empty()

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 
 use mq_protocol::plan::Inventory;
 use mq_remoting::routes::ORDER_TOPICS;
-use mq_remoting::{Frame, request, response};
+use mq_remoting::{Frame, request, response, version};
 use serde_json::Value;
 
 use super::Findings;
 use crate::error::CliResult;
-use crate::metadata::{Outcome, import};
-use crate::migrate::consumers::Members;
+use crate::metadata::{Note, Outcome, import};
 use crate::migrate::rocketmq::RocketMq;
-use crate::migrate::{catalog, consumers};
-use crate::topic_retention::RESERVE_TIME;
+use crate::migrate::{catalog, producers};
 
 const EXPIRED_TRANSACTIONS: &str = "TRANS_CHECK_MAX_TIME_TOPIC";
 const REPLACE: &str = "move its applications to an ordinary topic, and delete it";
@@ -41,14 +39,14 @@ impl Findings {
                 self.error(code, subject, &entry.details.join("; "), "change or delete it on RocketMQ");
             }
             for note in &entry.notes {
-                if note.contains("not supported") {
+                if let Note::Unsupported(note) = note {
                     self.warn(
                         "unsupported-setting",
                         subject,
                         note,
                         "make sure that no application depends on it",
                     );
-                } else if note.starts_with(RESERVE_TIME) {
+                } else if let Note::Retention(note) = note {
                     self.warn(
                         "retention",
                         subject,
@@ -102,8 +100,8 @@ impl Findings {
     }
 
     pub(super) async fn clients(&mut self, old: &RocketMq) -> CliResult {
-        let connected = consumers::connected(old).await?;
-        for (group, members) in &connected {
+        let (connected, producers) = (old.connected().await?, producers::connected(old).await?);
+        for (group, members) in connected {
             let subject = &format!("consumer group {group}");
             if members.subscription_table.values().any(|subscription| subscription.class_filter_mode) {
                 self.error(
@@ -122,15 +120,23 @@ impl Findings {
                     "restart such a consumer after `move --until reading`",
                 );
             }
-            for client in members.connection_set.iter().filter(|client| client.uses_vip_port()) {
-                let problem = "Java clients before 4.5.1 use the VIP port";
-                self.warn(
-                    "old-client",
-                    &format!("client {}", client.client_id),
-                    problem,
-                    "set remoting.vip_channel = true",
-                );
-            }
+        }
+        let consumers = connected.values().flat_map(|members| &members.connection_set);
+        for client in
+            consumers.chain(producers.iter().map(|it| &it.connection)).filter(|client| client.uses_vip_port())
+        {
+            let problem = "Java clients before 4.5.1 use the VIP port";
+            let remedy = "keep remoting.vip_channel = true, and forward those ports at a load balancer";
+            self.warn("old-client", &format!("client {}", client.client_id), problem, remedy);
+        }
+        for master in old.masters.iter().filter(|master| master.version < version::V4_9_4) {
+            let problem = "releases before 4.9.4 do not list their producers, so no command verifies them";
+            self.warn(
+                "unchecked",
+                &master.name,
+                problem,
+                "after `move --until reading`, look for them with producerConnection",
+            );
         }
         for topic in old.topics() {
             for group in old.subscribers(topic) {
@@ -148,13 +154,13 @@ impl Findings {
     }
 
     pub(super) async fn unmeasured(&mut self, old: &RocketMq) -> CliResult {
-        let is_broadcasting =
-            |(_, members): &(&str, Members)| members.message_model.as_deref() == Some("BROADCASTING");
         let (broadcasting, clustering): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            consumers::connected(old).await?.into_iter().partition(is_broadcasting);
+            old.connected().await?.iter().partition(|(_, members)| members.broadcast());
         for (group, members) in clustering.iter().filter(|(_, members)| members.pull()) {
-            for topic in
-                members.subscription_table.keys().filter(|topic| !old.subscribers(topic).contains(group))
+            for topic in members
+                .subscription_table
+                .keys()
+                .filter(|topic| !old.subscribers(topic).contains(group.as_str()))
             {
                 let problem =
                     format!("it has committed no offset in topic {topic}, so no command sees its backlog");

@@ -1,8 +1,12 @@
 //! Compares the names and settings of the two clusters, and derives an `init` command from RocketMQ's.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use mq_protocol::feature_level::REMOTING_POP;
+use mq_protocol::internal::{
+    BODY_BYTES_LIMIT_MAX, DEFAULT_DELAY_MS_MAX, DELAY_MS_LIMIT_MAX, RETENTION_S_MAX,
+};
 use mq_protocol::message::record::PROPERTIES_LIMIT;
 use mq_remoting::delay_levels;
 use serde_json::{Value, json};
@@ -14,7 +18,8 @@ use crate::migrate::pending::HIDDEN_STORES;
 use crate::migrate::rocketmq::{Master, RocketMq};
 use crate::options::GlobalOptions;
 
-const BODY_BYTES_MAX: u64 = 4 << 20;
+const DEFAULT_BODY_BYTES: u64 = 4 << 20;
+const BODY_BYTES_MAX: u64 = BODY_BYTES_LIMIT_MAX as u64;
 const RECREATE: &str = "create the cluster with the `init` command that `migrate check` prints";
 /// RocketMQ's limits: the finding, the key, the factor to RaftMQ's unit, and the setting that must not be lower.
 const LIMITS: [(Severity, &str, &str, u64, [&str; 2]); 4] = [
@@ -22,6 +27,24 @@ const LIMITS: [(Severity, &str, &str, u64, [&str; 2]); 4] = [
     (Severity::Warning, "lower-limit", "timerMaxDelaySec", 1_000, ["limits", "delay_ms_max"]),
     (Severity::Warning, "lower-limit", "transactionCheckMax", 1, ["limits", "transaction_checks_max"]),
     (Severity::Warning, "lower-limit", "fileReservedTime", 3_600, ["retention", "file_reserved_s"]),
+];
+
+/// The settings that a new cluster adopts: the key, the factor to RaftMQ's unit, RaftMQ's setting, its default, and the values
+/// to which it may change.
+const ADOPTED: [(&str, u64, &str, u64, RangeInclusive<u64>); 7] = [
+    ("maxMessageSize", 1, "limits.body_bytes_max", DEFAULT_BODY_BYTES, DEFAULT_BODY_BYTES..=BODY_BYTES_MAX),
+    (
+        "timerMaxDelaySec",
+        1_000,
+        "limits.delay_ms_max",
+        DEFAULT_DELAY_MS_MAX,
+        DEFAULT_DELAY_MS_MAX..=DELAY_MS_LIMIT_MAX,
+    ),
+    ("transactionCheckMax", 1, "limits.transaction_checks_max", 15, 1..=1_000),
+    ("transactionCheckInterval", 1, "limits.transaction_check_interval_ms", 30_000, 100..=3_600_000),
+    ("transactionTimeOut", 1, "limits.transaction_check_after_ms", 6_000, 1_000..=3_600_000),
+    ("fileReservedTime", 3_600, "retention.file_reserved_s", 259_200, 3_600..=RETENTION_S_MAX),
+    ("defaultTopicQueueNums", 1, "default_topic_queues", 8, 1..=1_024),
 ];
 
 /// Returns the limits that no RaftMQ cluster exceeds.
@@ -98,11 +121,23 @@ impl Findings {
         Ok(())
     }
 
+    /// No request to RocketMQ shows whether an application depends on these.
+    fn switches(&mut self, config: &Value) {
+        if config["remoting"]["vip_channel"] == false {
+            let problem = "it has no VIP ports, which clients with vipChannelEnabled use";
+            self.warn("vip-port", "RaftMQ", problem, "set remoting.vip_channel = true");
+        }
+        if config["ignore_namespaces"] == false {
+            let problem = "it keeps gRPC namespaces apart, which RocketMQ ignores";
+            self.warn("namespaces", "RaftMQ", problem, "set ignore_namespaces = true");
+        }
+    }
+
     /// Compares with the settings of a RaftMQ broker. One that `config` lacks is not compared.
     pub(super) fn limits(&mut self, old: &RocketMq, config: &Value) {
         for master in &old.masters {
             for (severity, code, key, factor, [section, setting]) in LIMITS {
-                let theirs = master.setting(key).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
+                let theirs = master.number(key).unwrap_or(0);
                 let needed = theirs.saturating_mul(factor);
                 let Some(ours) = config[section][setting].as_u64().filter(|ours| *ours < needed) else {
                     continue;
@@ -148,6 +183,7 @@ impl Findings {
                 }
             }
         }
+        self.switches(config);
         if let Some(ours) =
             config["limits"]["properties_bytes_max"].as_u64().filter(|ours| *ours < PROPERTIES_LIMIT as u64)
         {
@@ -166,8 +202,7 @@ pub(super) async fn init_command(options: &GlobalOptions, old: &RocketMq, hosts:
     let (name, hosts) = (names.take(taken.len() + 1).find(is_free).unwrap_or_default(), hosts.join(","));
     let mut words = vec!["mqadmin", "init", &hosts, "-c", &name, "--group-prefix", &name];
     if !access::authenticates(old) {
-        // Such a cluster still accepts TLS, with a self-signed certificate.
-        words.push("--insecure");
+        words.push("--allow-anonymous");
     } else if access::accepts_plaintext(options, old).await {
         words.push("--allow-plaintext");
     }
@@ -183,8 +218,18 @@ pub(super) async fn init_command(options: &GlobalOptions, old: &RocketMq, hosts:
             .into_iter()
             .flat_map(|table| ["--delay-levels", table]),
     );
-    if old.masters.iter().any(|master| master.is_enabled("autoCreateTopicEnable")) {
-        words.push("--rocketmq-defaults");
-    }
-    words.into_iter().map(str::to_owned).collect()
+    words.push("--rocketmq-defaults");
+    let settings = adopted(old).flat_map(|setting| ["--set".to_owned(), setting]);
+    words.into_iter().map(str::to_owned).chain(settings).collect()
+}
+
+/// Returns the settings in which RocketMQ differs from `--rocketmq-defaults`. They include changes at run time.
+fn adopted(old: &RocketMq) -> impl Iterator<Item = String> {
+    let numbers = ADOPTED.into_iter().filter_map(|(key, factor, setting, default, range)| {
+        let theirs = old.masters.iter().filter_map(|master| master.number(key)).max()?;
+        let value = theirs.saturating_mul(factor).clamp(*range.start(), *range.end());
+        (value != default).then(|| format!("{setting}={value}"))
+    });
+    let creates_topics = old.masters.iter().any(|master| master.is_enabled("autoCreateTopicEnable"));
+    numbers.chain((!creates_topics).then(|| "auto_create_topics=false".to_owned()))
 }

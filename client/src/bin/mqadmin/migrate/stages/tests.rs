@@ -105,6 +105,8 @@ fn time_alone_advances_no_stage() {
     }
     let absent = |_| Observation { consumers: vec![Remainder::new(Kind::Consumers, "")], ..seen(0, &[]) };
     assert_eq!(last(Move::default(), absent).0, Stage::Announced);
+    let stranded = |_| Observation { clients: vec![Remainder::new(Kind::Producers, "")], ..seen(0, &[]) };
+    assert_eq!(last(Move { stage: Stage::Reading, ..Move::default() }, stranded).0, Stage::Reading);
     assert_eq!(last(switched(), |_| Observation::default()), (Stage::Switched, true));
 }
 
