@@ -29,7 +29,7 @@
 #          --timers NAME    lan (default), wan (for long round trips) or test (wider, for loaded machines)
 #          --groups N|A,B   number (1 to 26) or names of the broker groups; every broker is a member of each (default broker-a)
 #          --pair           every broker group is a master/slave pair on b1 and b2, with its witness on n3
-#          --rocketmq-defaults  the cluster name DefaultCluster, VIP ports, topics created on first send, 32 messages per receive
+#          --rocketmq-defaults  the cluster name DefaultCluster, VIP ports, topics created on first send, no gRPC namespaces, 32 messages per receive
 #          --secure         require TLS and credentials; the CA, certificates and admin.env go to DIR/security
 #          --allow-plaintext  with --secure or --enforce: clients need credentials but no TLS, which some of them lack
 #          --hosts PATTERN  host name under which the nodes are known, such as localhost; % stands for the node's number
@@ -267,7 +267,7 @@ create() {
   if [ "$PORT_BASE" = auto ]; then PORT_BASE=$(free_port_base); fi
   if $rocketmq_defaults; then
     CLUSTER=DefaultCluster
-    sets=(auto_create_topics=true remoting.vip_channel=true limits.receive_batch_max=32 ${sets[@]+"${sets[@]}"})
+    sets=(auto_create_topics=true ignore_namespaces=true remoting.vip_channel=true limits.receive_batch_max=32 ${sets[@]+"${sets[@]}"})
   fi
   if $pair_layout; then BROKER_NODES="b1 b2" WITNESS_NODE=n3; fi
   for node in $NAME_NODES $BROKER_NODES; do mkdir -p "$dir/$node"; done

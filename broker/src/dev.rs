@@ -50,10 +50,10 @@ pub struct Dev {
     /// Listen address for the web console and the HTTP probes.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8082")]
     admin_listen: String,
-    /// Use RocketMQ's defaults: the cluster name `DefaultCluster`, the VIP port (`--api-listen` minus 2) and at most 32
-    /// messages per receive.
+    /// Use RocketMQ's defaults: the cluster name `DefaultCluster`, the VIP port (`--api-listen` minus 2), no gRPC
+    /// namespaces and at most 32 messages per receive.
     #[arg(long)]
-    rocketmq_defaults: bool,
+    pub rocketmq_defaults: bool,
 }
 
 /// Returns a warning for each environment variable that looks like a setting, since dev mode ignores them.

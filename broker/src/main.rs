@@ -153,6 +153,7 @@ fn run_dev(mut dev: dev::Dev) -> Result<Exit, NotStarted> {
     let _temporary = dev.create_temporary_directory()?;
     let mut config = BrokerConfig::from(dev.to_config());
     config.logging.level = telemetry::LogLevel::Warn;
+    config.ignore_namespaces = dev.rocketmq_defaults;
     let warnings = [dev::environment_warnings(), config.warnings(""), config.security_warnings()].concat();
     telemetry::start(config.logging, mq_raft::log_filter, &warnings)?;
     block_on(serve(&config, Some(&dev))).inspect_err(dev::explain_failure)

@@ -8,7 +8,8 @@ A program reads numbered requests from its standard input and runs each in the b
     N stop ID
 
 Java's further modes are lagging, broadcasting, pop, lite (pulls the tag `paid`), picky (takes only RocketMQ's queues) and shared (one
-client instance for all ids with the same text after the slash). Its TOPIC may be a list with commas.
+client instance for all ids with the same text after the slash, which commits every 10 s).
+Its TOPIC may be a list with commas.
 
 A body is `NAME,ACTION,TIME`, with the time in milliseconds since 1970. A consumer rejects the first delivery if the action is `retry`,
 in Java every delivery if it is `fail`, and a lagging one waits for the time. A transaction stays open until the time,

@@ -17,7 +17,7 @@ from remoting import Client, Code
 MASTER, DAY_S = "mq1.example.com", 86_400
 # The third retry waits for level 5, and the flow uses the levels from 20 on.
 RETRY_DELAY_S = 100
-FLOW_DELAYS_S = range(20, 100, 5)
+FLOW_DELAYS_S = range(1, 100, 5)
 LEVELS = ["1s"] * 4 + [f"{RETRY_DELAY_S}s"] + ["1s"] * 13 + ["1d"] + [f"{delay}s" for delay in FLOW_DELAYS_S]
 READERS = ("first", "second")
 

@@ -1,4 +1,4 @@
-"""A migration of a company's shared cluster, with the guide's commands and default intervals."""
+"""A migration of a company's shared cluster, with the guide's commands and the default route refresh."""
 
 import itertools
 import threading

@@ -73,6 +73,7 @@ public final class ClientApplication extends Application {
         Release.setMode(consumer, mode);
         if (mode.equals("shared")) {
             consumer.setInstanceName(id.substring(id.indexOf('/') + 1));
+            consumer.setPersistConsumerOffsetInterval(10_000);
             consumer.setConsumeThreadMin(1);
             consumer.setConsumeThreadMax(1);
         }

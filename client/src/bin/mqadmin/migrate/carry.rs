@@ -108,11 +108,17 @@ pub(super) async fn freeze(cx: &Context<'_>, view: &mut View, topics: BTreeMap<S
         copies::rewind(cx).await?;
     }
     output::warning("RocketMQ delivers no more messages from now on; if interrupted, repeat the command");
-    for (topic, state) in topics {
-        let state = Move { frozen: Some(unread(cx, view, &topic, &state).await?), ..state };
-        view.store.put_topic(&cx.admin, &topic, state.clone()).await?;
-        routes::enforce_on_rocketmq(&view.old, &topic, &state, false).await?;
-        cx.step(&topic, &state);
+    for chunk in Vec::from_iter(topics).chunks(routes::CONCURRENT_CHANGES) {
+        let frozen = chunk.iter().map(async |(topic, state)| {
+            Ok((topic.clone(), Move { frozen: Some(unread(cx, view, topic, state).await?), ..state.clone() }))
+        });
+        let frozen = concurrently(frozen).await?;
+        view.store.put_topics(&cx.admin, frozen.clone()).await?;
+        concurrently(
+            frozen.iter().map(|(topic, state)| routes::enforce_on_rocketmq(&view.old, topic, state, false)),
+        )
+        .await?;
+        frozen.iter().for_each(|(topic, state)| cx.step(topic, state));
     }
     Ok(())
 }

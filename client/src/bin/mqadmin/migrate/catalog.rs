@@ -18,6 +18,7 @@ use serde_json::{Map, Value, json};
 
 use super::backlog;
 use super::context::{Context, View, name};
+use super::remote::concurrently;
 use super::rocketmq::{RocketMq, TopicConfig};
 use super::store::repeatable;
 use crate::error::{CliError, CliResult};
@@ -81,14 +82,13 @@ pub(super) async fn adopt(cx: &Context<'_>, view: &mut View) -> CliResult {
     source.clusters.extend(view.old.masters.iter().map(|master| master.cluster.clone()));
     source.finished &= view.old.topics().iter().all(|topic| view.store.topics.contains_key(*topic));
     view.store.put_source(&cx.admin, source).await?;
-    for topic in view.old.topics() {
+    let announce = |topic: &str| {
         let state = view.store.topics.get(topic).cloned().unwrap_or_default();
-        if state.stage == Stage::Announced && !view.copies(topic).is_empty() {
-            let permissions = view.old.permissions(topic);
-            view.store.put_topic(&cx.admin, topic, Move { permissions, ..state }).await?;
-        }
-    }
-    Ok(())
+        (state.stage == Stage::Announced && !view.copies(topic).is_empty())
+            .then(|| (topic.to_owned(), Move { permissions: view.old.permissions(topic), ..state }))
+    };
+    let announced = Vec::from_iter(view.old.topics().into_iter().filter_map(announce));
+    view.store.put_topics(&cx.admin, announced).await
 }
 
 /// Leaves a topic that is about to move in order with one copy, because several cannot enter a route at the same instant.
@@ -158,6 +158,7 @@ pub(super) async fn subscribe(cx: &Context<'_>, view: &View, topics: &[&str]) ->
         let request = Frame::request(GET_ALL_MESSAGE_REQUEST_MODE);
         modes.extend(master.server.find::<Value>(request, response::REQUEST_CODE_NOT_SUPPORTED).await?);
     }
+    let mut resets = Vec::new();
     for broker_group in view.new.inventory.groups.keys() {
         for copy in cx.admin.backlog(broker_group).await? {
             let (topic, known) = (
@@ -176,14 +177,13 @@ pub(super) async fn subscribe(cx: &Context<'_>, view: &View, topics: &[&str]) ->
                 .difference(&known)
                 .filter(|group| !state.abandoned.contains(**group))
             {
-                let request = ResetOffsetRequest {
+                resets.push(ResetOffsetRequest {
                     group: broker_group.clone(),
                     topic: topic.to_owned(),
                     subscription_group: group.to_owned(),
                     to: Some(To::StoreTime(0)),
                     ..ResetOffsetRequest::default()
-                };
-                cx.admin.reset_offset(request).await.map_err(repeatable)?;
+                });
             }
             let of_topic = modes.iter().filter_map(|table| table["messageRequestModeMap"][topic].as_object());
             for mode in BTreeMap::from_iter(of_topic.flatten().filter(|(group, _)| view.old.has_group(group)))
@@ -194,7 +194,11 @@ pub(super) async fn subscribe(cx: &Context<'_>, view: &View, topics: &[&str]) ->
             }
         }
     }
-    Ok(())
+    concurrently(
+        resets.into_iter().map(async |request| cx.admin.reset_offset(request).await.map_err(repeatable)),
+    )
+    .await
+    .map(drop)
 }
 
 /// Ends the subscriptions that [`subscribe`] has begun for abandoned groups. They would keep a full disk from being cleaned.

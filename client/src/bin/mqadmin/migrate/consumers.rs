@@ -101,8 +101,11 @@ pub(super) async fn orderly(old: &RocketMq, topics: &[&str]) -> CliResult<BTreeM
         let warn =
             |error: &_| output::warning(format!("cannot tell whether {group} consumes in order: {error}"));
         // The body is not JSON: it has objects as keys.
-        let info =
-            master.server.call(request).await.inspect_err(warn).map(|frame| frame.body).unwrap_or_default();
+        let response = match master.server.call(request.clone()).await {
+            Err(error) if error.may_pass() => master.server.call(request).await,
+            response => response,
+        };
+        let info = response.inspect_err(warn).map(|frame| frame.body).unwrap_or_default();
         let is_orderly = String::from_utf8_lossy(&info).contains(r#""PROP_CONSUMEORDERLY":"true""#);
         Ok(read
             .into_iter()

@@ -13,6 +13,7 @@ use mq_runtime::clock::SystemClock;
 
 use super::backlog::Backlog;
 use super::context::{Context, View, name};
+use super::remote::concurrently;
 use super::report::Report;
 use super::round::{self, Verdict};
 use super::stages::{self, MayClose, Observation};
@@ -187,19 +188,18 @@ async fn seal(cx: &Context<'_>, view: &mut View) -> CliResult<Vec<Remainder>> {
     let state = view.store.source.retry_topics.clone().unwrap_or_else(|| opening(view));
     // Their messages are measured with the topics that they came from.
     let mut seen = Observation { backlog: Some(Backlog::default()), ..Observation::default() };
-    for topic in retry_topics(view) {
+    let enforce = async |topic: &String| {
         let copies = view.new.inventory.consumer_group(&name(&topic[RETRY_PREFIX.len()..]));
-        let found = routes::compare(
-            view,
-            &topic,
-            &state,
-            &Vec::from_iter(copies.into_iter().map(|(group, _)| group)),
-        )
-        .await?;
-        routes::enforce_on_rocketmq(&view.old, &topic, &state, found.is_outdated).await?;
-        seen.routes.misdirects_sends |= found.misdirects_sends;
-        let named = |wait: Remainder| Remainder { detail: format!("{topic}: {}", wait.detail), ..wait };
-        seen.routes.remaining.extend(found.remaining.into_iter().map(named));
+        let groups = Vec::from_iter(copies.into_iter().map(|(group, _)| group));
+        let found = routes::compare(view, topic, &state, &groups).await?;
+        routes::enforce_on_rocketmq(&view.old, topic, &state, found.is_outdated).await.map(|()| found)
+    };
+    for chunk in Vec::from_iter(retry_topics(view)).chunks(routes::CONCURRENT_CHANGES) {
+        for (topic, found) in chunk.iter().zip(concurrently(chunk.iter().map(enforce)).await?) {
+            seen.routes.misdirects_sends |= found.misdirects_sends;
+            let named = |wait: Remainder| Remainder { detail: format!("{topic}: {}", wait.detail), ..wait };
+            seen.routes.remaining.extend(found.remaining.into_iter().map(named));
+        }
     }
     let times = round::times(view, SystemClock::wall_now_ms());
     let goal = if is_carrying(view) { Stage::Opening } else { Stage::Drained };

@@ -11,6 +11,7 @@ use mq_remoting::migration::{
 use mq_runtime::host_port::split_list;
 
 use super::context::{Context, View};
+use super::remote::concurrently;
 use super::report::Report;
 use super::rocketmq::RocketMq;
 use super::round::{self, Verdict};
@@ -252,9 +253,11 @@ async fn call_off(cx: &Context<'_>, view: &mut View) -> CliResult {
 
 async fn delete_state(cx: &Context<'_>, store: &Store) -> CliResult {
     for namespace in [MEASUREMENTS, copies::PROGRESS] {
-        for entry in cx.admin.list_kv(namespace).await?.entries {
-            cx.admin.delete_kv(namespace, &entry.key, None).await.map_err(repeatable)?;
-        }
+        let keys = cx.admin.list_kv(namespace).await?.entries.into_iter().map(|entry| entry.key);
+        concurrently(
+            keys.map(async |key| cx.admin.delete_kv(namespace, &key, None).await.map_err(repeatable)),
+        )
+        .await?;
     }
     store.delete(&cx.admin).await
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
@@ -15,6 +16,7 @@ use mq_remoting::peer::{Handshake, Peer};
 use mq_remoting::{Client, Frame, fastjson, response};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
 
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
@@ -25,6 +27,8 @@ const ACCESS_KEY_VARIABLE: &str = "MQADMIN_FROM_ACCESS_KEY";
 const SECRET_KEY_VARIABLE: &str = "MQADMIN_FROM_SECRET_KEY";
 const HEADING: &str = "RocketMQ's brokers";
 const REMARK_BYTES_MAX: usize = 240;
+/// RocketMQ closes a connection after 120 s without a request.
+const IDLE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub(crate) struct SourceSecurity {
@@ -70,20 +74,48 @@ pub(super) async fn concurrently<T>(
     futures::stream::iter(tasks).buffered(CONCURRENT_REQUESTS).try_collect().await
 }
 
-/// One connection to each server, all with the same credentials.
+/// The connections to one server. Each serves one request at a time.
+struct Connections {
+    address: String,
+    timeout: Duration,
+    handshake: Option<Handshake>,
+    permits: Semaphore,
+    /// With the time of their last response, in that order.
+    idle: Mutex<Vec<(Peer, Instant)>>,
+}
+
+impl Connections {
+    async fn call(&self, request: Frame) -> io::Result<Frame> {
+        let exchange = async {
+            let _permit = self.permits.acquire().await;
+            let reused = self.idle.lock().pop().filter(|(_, since)| since.elapsed() < IDLE_MAX);
+            let open = || Peer::new(&self.address, self.timeout, self.handshake.clone());
+            let peer = reused.map_or_else(open, |(peer, _)| peer);
+            // After a restart of the server, the other connections are closed too.
+            let response = peer.call(request).await.inspect_err(|_| self.idle.lock().clear())?;
+            self.idle.lock().push((peer, Instant::now()));
+            Ok(response)
+        };
+        let late =
+            |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {:?}", self.timeout));
+        tokio::time::timeout(self.timeout, exchange).await.map_err(late)?
+    }
+}
+
+/// The connections to all servers of a cluster, with the same credentials.
 pub(super) struct Pool {
     keys: Option<(String, SigningKey)>,
     pub tls: Option<Tls>,
     timeout: Duration,
     /// The remedy for a denied request.
     advice: String,
-    peers: Mutex<BTreeMap<String, Arc<Peer>>>,
+    servers: Mutex<BTreeMap<String, Arc<Connections>>>,
 }
 
 impl Pool {
     pub(super) fn new(options: &GlobalOptions, keys: Option<(String, SigningKey)>, tls: Option<Tls>) -> Self {
         let advice = "use the credentials of an administrator".to_owned();
-        Self { keys, tls, timeout: options.message_timeout(), advice, peers: Mutex::default() }
+        Self { keys, tls, timeout: options.message_timeout(), advice, servers: Mutex::default() }
     }
 
     /// `name` identifies the server in errors.
@@ -94,11 +126,19 @@ impl Pool {
                 async move { tls.handshake(&host, stream, &[]).await.map(Client::over) }.boxed()
             })
         };
-        let open = || Arc::new(Peer::new(address, self.timeout, self.tls.clone().map(handshake)));
-        let peer = Arc::clone(self.peers.lock().entry(address.to_owned()).or_insert_with(open));
+        let open = || {
+            Arc::new(Connections {
+                address: address.to_owned(),
+                timeout: self.timeout,
+                handshake: self.tls.clone().map(handshake),
+                permits: Semaphore::new(CONCURRENT_REQUESTS),
+                idle: Mutex::default(),
+            })
+        };
+        let connections = Arc::clone(self.servers.lock().entry(address.to_owned()).or_insert_with(open));
         Server {
             label: format!("{name} at {address}"),
-            peer,
+            connections,
             keys: self.keys.clone(),
             advice: self.advice.clone(),
         }
@@ -107,14 +147,14 @@ impl Pool {
 
 pub(super) struct Server {
     pub label: String,
-    peer: Arc<Peer>,
+    connections: Arc<Connections>,
     keys: Option<(String, SigningKey)>,
     advice: String,
 }
 
 impl Server {
     pub(super) fn address(&self) -> &str {
-        self.peer.address()
+        &self.connections.address
     }
 
     pub(super) fn unavailable(&self, reason: impl Display) -> CliError {
@@ -127,7 +167,7 @@ impl Server {
             key.sign_fields(access_key, &mut request.fields, &request.body);
         }
         let code = request.code;
-        let frame = self.peer.call(request).await.map_err(|error| self.unavailable(error))?;
+        let frame = self.connections.call(request).await.map_err(|error| self.unavailable(error))?;
         if frame.code == response::SUCCESS || expected.contains(&frame.code) {
             return Ok(frame);
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use mq_remoting::migration::{Direction, Kind, Move, Remainder, Stage};
 use mq_runtime::clock::SystemClock;
 
@@ -184,6 +185,20 @@ pub(super) async fn assess(
     Ok(report)
 }
 
+/// Returns the topics that may open, because every name server has closed them.
+async fn closed_everywhere(
+    view: &View,
+    topics: &BTreeMap<String, Move>,
+) -> CliResult<BTreeMap<String, Move>> {
+    let mut closed = BTreeMap::new();
+    for (topic, state) in topics.iter().filter(|(_, state)| state.stage == Stage::Closing && !state.pause) {
+        if compare_routes(view, topic, state).await?.remaining.is_empty() {
+            closed.insert(topic.clone(), state.clone());
+        }
+    }
+    Ok(closed)
+}
+
 /// Takes each of `topics` at most one stage towards `goal`. Every server must have responded. No ordered topic closes
 /// after `deadline`, because the overtime might end before it opens.
 pub(super) async fn advance(
@@ -199,28 +214,27 @@ pub(super) async fn advance(
     }
     report.other = routes::unregistered(view);
     // Sends fail until these open, so they do not wait for the measurement of the others.
-    let mut closed = BTreeMap::new();
-    for (topic, state) in topics.iter().filter(|(_, state)| state.stage == Stage::Closing && !state.pause) {
-        if compare_routes(view, topic, state).await?.remaining.is_empty() {
-            closed.insert(topic.clone(), state.clone());
-        }
-    }
+    let closed = closed_everywhere(view, &topics).await?;
     let (mut is_changing, mut is_done) = (!closed.is_empty(), report.other.is_empty());
     let topics = if is_changing { closed } else { topics };
     let (start, observations) = (SystemClock::wall_now_ms(), observe(cx, view, &topics, false).await?);
     let (times, mut decided, mut closing) = (times(view, start), Vec::new(), 0);
-    for ((topic, state), seen) in topics.iter().zip(observations) {
+    // Changing thousands of permissions takes minutes, which no ordered topic should spend closed or held.
+    let (mut unordered_first, mut is_busy) = (Vec::from_iter(topics.iter().zip(observations)), false);
+    unordered_first.sort_by_key(|((_, state), _)| state.ordered);
+    for ((topic, state), seen) in unordered_first {
         if seen.routes.is_outdated {
             view.store.confirm(&cx.admin, topic).await?;
             routes::enforce_on_rocketmq(&view.old, topic, state, true).await?;
         }
         let may_close = match deadline {
             Some(deadline) if Instant::now() >= deadline => MayClose::TooLate,
-            _ if closing == CLOSING_MAX => MayClose::Later,
+            _ if is_busy || closing == CLOSING_MAX => MayClose::Later,
             _ => MayClose::Now,
         };
         let (next, waits) = stages::advance(state, &seen, times, goal, may_close);
         closing += usize::from((state.stage, next.stage) == (Stage::Reading, Stage::Closing));
+        is_busy |= state.stage == Stage::Opening || next.stage == Stage::Opening;
         let has_arrived = next.stage >= goal || cx.will_carry(view) && stages::waits_for_carry(&next, &waits);
         is_done &= has_arrived && seen.routes.remaining.is_empty();
         decided.push((topic, state, next, waits));
@@ -232,8 +246,10 @@ pub(super) async fn advance(
     if !opening.is_empty() {
         catalog::subscribe(cx, view, &opening).await?;
     }
+    view.store
+        .put_topics(&cx.admin, decided.iter().map(|(topic, _, next, _)| ((*topic).clone(), next.clone())))
+        .await?;
     for (topic, state, next, waits) in decided {
-        view.store.put_topic(&cx.admin, topic, next.clone()).await?;
         if (next.stage, next.held) != (state.stage, state.held) {
             cx.step(topic, &next);
             is_changing = true;
@@ -256,7 +272,6 @@ pub(super) async fn enforce(
     topics: &mut BTreeMap<String, Move>,
 ) -> CliResult<bool> {
     carry::restart_if_readable(cx, view).await?;
-    let mut has_changed = false;
     for (topic, state) in topics.iter_mut().filter(|(_, state)| state.stage != Stage::Announced) {
         for (master, copy) in view.old.copies(topic) {
             let original = *state.permissions.entry(master.name.clone()).or_insert(copy.perm);
@@ -265,15 +280,20 @@ pub(super) async fn enforce(
                 state.confirmed_at = None;
             }
         }
-        view.store.put_topic(&cx.admin, topic, state.clone()).await?;
-        if !routes::is_enforced(view, topic, state) {
+    }
+    let begun = || topics.iter().filter(|(_, state)| state.stage != Stage::Announced);
+    view.store.put_topics(&cx.admin, begun().map(|(topic, state)| (topic.clone(), state.clone()))).await?;
+    let view = &*view;
+    let outdated = Vec::from_iter(begun().filter(|(topic, state)| !routes::is_enforced(view, topic, state)));
+    for chunk in outdated.chunks(routes::CONCURRENT_CHANGES) {
+        let changes = chunk.iter().map(async |(topic, state)| {
             view.store.confirm(&cx.admin, topic).await?;
             routes::enforce_on_raftmq(&view.new, topic, state).await?;
-            routes::enforce_on_rocketmq(&view.old, topic, state, false).await?;
-            has_changed = true;
-        }
+            routes::enforce_on_rocketmq(&view.old, topic, state, false).await
+        });
+        join_all(changes).await.into_iter().collect::<CliResult>()?;
     }
-    Ok(has_changed)
+    Ok(!outdated.is_empty())
 }
 
 pub(super) async fn status(cx: &Context<'_>) -> CliResult {

@@ -13,6 +13,9 @@ use super::rocketmq::{Master, RocketMq, TopicConfig, lists_master};
 use crate::error::CliResult;
 use crate::output::permission_name;
 
+/// The topics whose permissions change at a time. A master makes one change after another, and rewrites all its topics for each.
+pub(super) const CONCURRENT_CHANGES: usize = 4;
+
 /// How the routes differ from those of a stage.
 #[derive(Default)]
 pub(super) struct Differences {

@@ -6,6 +6,7 @@ use mq_client::admin::{Admin, AdminError, KvChange};
 use mq_remoting::migration::{Migration, Move, SOURCE_KEY, STATE, Source, topic_key};
 use serde::Serialize;
 
+use super::remote::concurrently;
 use crate::error::{CliError, CliResult};
 
 /// The state at one revision. A write fails if another command has changed its key since.
@@ -43,17 +44,30 @@ impl Store {
 
     pub(super) async fn put_source(&mut self, admin: &Admin, source: Source) -> CliResult {
         if source != self.source {
-            self.put(admin, SOURCE_KEY.to_owned(), &source).await?;
+            let (key, revision) = self.put(admin, SOURCE_KEY.to_owned(), &source).await?;
+            self.revisions.insert(key, revision);
             self.source = source;
         }
         Ok(())
     }
 
     pub(super) async fn put_topic(&mut self, admin: &Admin, topic: &str, state: Move) -> CliResult {
-        if self.topics.get(topic) != Some(&state) {
-            self.put(admin, topic_key(topic), &state).await?;
-            self.topics.insert(topic.to_owned(), state);
-        }
+        self.put_topics(admin, [(topic.to_owned(), state)]).await
+    }
+
+    /// After an error, some of the states may be stored without this copy knowing it.
+    pub(super) async fn put_topics(
+        &mut self,
+        admin: &Admin,
+        states: impl IntoIterator<Item = (String, Move)>,
+    ) -> CliResult {
+        let changed =
+            Vec::from_iter(states.into_iter().filter(|(topic, state)| self.topics.get(topic) != Some(state)));
+        let revisions =
+            concurrently(changed.iter().map(|(topic, state)| self.put(admin, topic_key(topic), state)))
+                .await?;
+        self.revisions.extend(revisions);
+        self.topics.extend(changed);
         Ok(())
     }
 
@@ -64,20 +78,23 @@ impl Store {
         if is_same { Ok(()) } else { Err(conflict(&key)) }
     }
 
-    async fn put(&mut self, admin: &Admin, key: String, value: &impl Serialize) -> CliResult {
+    /// Returns the key with its new revision.
+    async fn put(&self, admin: &Admin, key: String, value: &impl Serialize) -> CliResult<(String, u64)> {
         let (value, expected) =
             (serde_json::to_vec(value).map_err(CliError::failed)?, self.revisions.get(&key));
         let change = admin.put_kv(STATE, &key, value, Some(expected.copied().unwrap_or(0))).await;
-        self.revisions.insert(key.clone(), revision(&key, change)?);
-        Ok(())
+        revision(&key, change).map(|revision| (key, revision))
     }
 
     /// Deletes the state. The source goes last, so that no topic outlives it.
     pub(super) async fn delete(&self, admin: &Admin) -> CliResult {
         let (source, topics): (Vec<_>, Vec<_>) =
             self.revisions.iter().partition(|(key, _)| *key == SOURCE_KEY);
-        for (key, expected) in topics.into_iter().chain(source) {
-            revision(key, admin.delete_kv(STATE, key, Some(*expected)).await)?;
+        for keys in [topics, source] {
+            let delete = async |(key, expected): (&String, &u64)| {
+                revision(key, admin.delete_kv(STATE, key, Some(*expected)).await)
+            };
+            concurrently(keys.into_iter().map(delete)).await?;
         }
         Ok(())
     }
