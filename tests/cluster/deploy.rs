@@ -132,7 +132,7 @@ fn init_merges_further_settings_and_opens_only_the_client_ports() {
     );
     for name in ["broker", "namesrv"] {
         server(&host, name, "config check -c").exits(0, "allow_anonymous is set");
-        server(&host, name, "--set auth.mode=permissive -p -c").exits(2, "allow_anonymous");
+        server(&host, name, "config check --set auth.mode=permissive -c").exits(2, "allow_anonymous");
     }
     let settings = server(&host, "broker", "-p -c").run();
     for setting in [

@@ -244,10 +244,10 @@ impl Run {
         for group in self.broker_groups.clone() {
             let describe = async |admin: &mq_client::admin::Admin| {
                 let mut consumer_groups = admin.subscription_groups(group).await?;
-                let mut parts = vec![
-                    format!("{:?}", admin.topics(group, true).await?),
-                    format!("{:?}", admin.backlog(group).await?),
-                ];
+                let (topics, mut backlog) = (admin.topics(group, true).await?, admin.backlog(group).await?);
+                // The leader learns this from its clients.
+                backlog.iter_mut().flat_map(|topic| &mut topic.consumers).for_each(|it| it.unread_queues = 0);
+                let mut parts = vec![format!("{topics:?}"), format!("{backlog:?}")];
                 for info in &mut consumer_groups {
                     // The leader learns these from its clients.
                     (info.unordered_fifo_topics, info.contradicting_filters) = Default::default();

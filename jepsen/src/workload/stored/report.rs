@@ -54,7 +54,9 @@ impl Report {
         let request = api::GetBacklogRequest { group: group.clone() };
         let backlog: api::GetBacklogResponse =
             c.rpc("PlacementAdmin/GetBacklog", Retry::Safe, request).await?;
-        for topic in backlog.topics {
+        for mut topic in backlog.topics {
+            // The leader learns this from its clients.
+            topic.consumers.iter_mut().for_each(|consumer| consumer.unread_queues = 0);
             self.add(format!("backlog of {}%{} in {group}", topic.namespace, topic.name), topic);
         }
         let request = api::ListGivenUpRequest { group: group.clone(), ..Default::default() };

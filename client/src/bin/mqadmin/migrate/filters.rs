@@ -119,7 +119,7 @@ mod tests {
                 && !accepts("TAG", "paid", "")
                 && !accepts("SQL92", "amount > 9", paid)
         );
-        for (kind, text) in [("TAG", "*"), ("TAG", " "), ("TAG", "||"), ("SQL92", "not SQL")] {
+        for (kind, text) in [("TAG", "*"), ("TAG", " "), ("TAG", "||"), ("SQL92", "amount >")] {
             assert!(accepts(kind, text, paid), "{text}");
         }
     }
