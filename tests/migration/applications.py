@@ -29,9 +29,10 @@ import itertools
 import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
+from contextlib import suppress
 from functools import cache
 
-from case import DEADLINE_S, Failure, Run
+from case import DEADLINE_S, Failure, Run, wait_until
 from installation import HERE, JVM, ROOT, compiled, output
 from processes import Child
 
@@ -114,6 +115,15 @@ class Recorder(Application):
     def __init__(self, run: Run, credentials: Sequence[str] = (), options: Sequence[str] = ()) -> None:
         self.events: list[tuple[int, list[str]]] = []
         super().__init__(run, "java5", credentials, lambda time, words: self.events.append((time, words)), options)
+
+    def send(self, producer: str, topic: str, name: str) -> str:
+        """Send a plain message until that succeeds, and return its broker. On a busy machine, an attempt can time out."""
+        def attempt() -> list[str] | None:
+            with suppress(ClientError):
+                return self.call("send", producer, topic, "plain", 0, f"{name},none,0")
+            return None
+
+        return wait_until(f"a send to {topic}", attempt, interval_s=1)[0]
 
     def of(self, kind: str, member: str) -> list[tuple[int, list[str]]]:
         """Return the time in milliseconds and the remaining words of a consumer's events."""

@@ -53,7 +53,8 @@ class Pending:
 
 def expect_listing(new: RaftMQ, poison: str, pending: Pending) -> None:
     """Without --carry, the move names what it waits for and its end, and offers the option."""
-    waiting = new.migrate("move", "--all", "--unordered", "--within", "15s", status=UNAVAILABLE)
+    new.migrate("move", "--all", "--unordered", "--carry")
+    waiting = new.migrate("move", "--all", "--unordered", "--within", "3s", status=UNAVAILABLE)
     found = causes(waiting.lines[-1])
     [retry] = [item for item in found if item["consumer_group"] == "billing"]
     expect(all(text in retry["detail"] for text in (poison, "order-7", "retry 3 of 16")), f"the retry is not described: {retry}")

@@ -16,17 +16,19 @@ VERSION_4_4_0 = 293
 install_java = partial(install, ["java5"])
 
 
-def expect_wait(new: RaftMQ, topic: str, kind: str, group: str, text: str, meanwhile=lambda: None) -> None:
-    moving = new.spawn_migrate("move", "--topic", topic, "--unordered", "--within", "15s")
-    wait_until("`move` to exit", lambda: meanwhile() or moving.status is not None)
-    found = [(item["kind"], item["consumer_group"], text in item["detail"]) for item in causes(moving.wait(UNAVAILABLE).lines[-1])]
-    expect_equal(f"the stage of {topic}, and what it waits for", (new.stages()[topic], found), ("reading", [(kind, group, True)]))
+def expect_wait(new: RaftMQ, topic: str, kind: str, group: str, text: str) -> None:
+    def waits_only_for_the_group() -> bool:
+        report = new.migrate("move", "--topic", topic, "--unordered", "--within", "10s", status=UNAVAILABLE).lines[-1]
+        return [(item["kind"], item["consumer_group"], text in item["detail"]) for item in causes(report)] == [(kind, group, True)]
+
+    wait_until(f"the move of {topic} to name only {group}", waits_only_for_the_group)
+    expect_equal(f"the stage of {topic}", new.stages()[topic], "reading")
 
 
 def expect_deliveries(application: Recorder, producer: str, member: str, topic: str) -> set[str]:
     """Send five messages, and return the brokers that took them."""
     names = [f"{len(application.events)}-{number}" for number in range(5)]
-    brokers = {application.call("send", producer, topic, "plain", 0, f"{name},none,0")[0] for name in names}
+    brokers = {application.send(producer, topic, name) for name in names}
     wait_until(f"{member} to receive {names}", lambda: set(names) <= set(application.received(member)))
     return brokers
 
@@ -54,7 +56,7 @@ def zoned_producer(run: Run, new: RaftMQ) -> None:
     """The name servers hide the brokers of other zones from it. It holds only the topic to which it sends."""
     application = Recorder(run, options=["-Drocketmq.zone=east", "-Drocketmq.zone.mode=true"])
     application.call("producer", "zoned", new.source.address, "zoned", "NORMAL")
-    application.call("send", "zoned", "zoned", "plain", 0, "first,none,0")
+    application.send("zoned", "zoned", "first")
     expect_wait(new, "zoned", "producers", "zoned", "zone mode")
     new.migrate("move", "--topic", "other", "--unordered")
     new.migrate("move", "--topic", "zoned", "--unordered", "--skip-check", "zoned")

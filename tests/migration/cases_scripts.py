@@ -1,9 +1,7 @@
 """The cluster that `migrate check` proposes is safe and has RocketMQ's settings, and scripts keep working after `finish`."""
 
-from contextlib import suppress
-
 import installation
-from applications import ClientError, Recorder
+from applications import Recorder
 from case import Run, case, expect, expect_equal, wait_until
 from cases_clients import install_java
 from cases_finish import MASTER
@@ -27,12 +25,7 @@ def expect_safety(new: RaftMQ) -> None:
 
 
 def expect_creation(new: RaftMQ, application: Recorder, topic: str) -> None:
-    def send() -> list[str] | None:
-        with suppress(ClientError):
-            return application.call("send", "shop", topic, "plain", 0, "first,none,0")
-        return None
-
-    wait_until(f"a send to create {topic}", send, interval_s=1)
+    application.send("shop", topic, "first")
     application.call("consumer", topic, new.source.address, topic, topic, "push")
     wait_until(f"the message of {topic}", lambda: application.received(topic))
 
