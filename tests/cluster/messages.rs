@@ -57,14 +57,18 @@ fn explain(cluster: &Cluster, topic: &str, group: &str, key: &str) -> Value {
 }
 
 fn lag(cluster: &Cluster) {
-    cluster.admin("topic create --namespace shop --topic lagging --queues 1").run();
-    cluster.admin("group create --namespace shop --group slow").run();
-    let bodies = "1\n".repeat(30);
-    cluster.admin("send --namespace shop --topic lagging").write_stdin(bodies).run();
-    let own = "--namespace shop -g slow";
-    assert_eq!(progress(cluster, &format!("{own} -t lagging")), (json!(30), json!(0)));
+    let (topic, own) = ("--namespace shop --topic lagging", "--namespace shop -g slow");
+    cluster.admin(&format!("topic create {topic} --queues 1 --broker-group broker-a")).run();
+    for group in ["slow", "idle"] {
+        cluster.admin("group create --namespace shop --group").arg(group).run();
+    }
+    // With several messages, a poll of a slow broker group could take a second one.
+    cluster.admin(&format!("send {topic} --body 1")).run();
     let receive = "receive --namespace shop -t lagging -g slow";
     cluster.admin(&format!("{receive} --max 1 --no-ack --invisible 1h --wait 60s")).run();
+    cluster.admin(&format!("topic create {topic} --broker-group broker-b,broker-c")).run();
+    cluster.admin(&format!("send {topic}")).write_stdin("1\n".repeat(29)).run();
+    assert_eq!(progress(cluster, "--namespace shop -g idle -t lagging"), (json!(30), json!(0)));
     assert_eq!(
         progress(cluster, own),
         (json!(30), json!(1)),

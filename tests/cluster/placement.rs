@@ -5,7 +5,7 @@ mod entrances;
 use std::collections::BTreeMap;
 use std::sync::Barrier;
 
-use mq_client::admin::{DrainOptions, RetireOptions, Scope};
+use mq_client::admin::{AdminError, DrainOptions, RetireOptions, Scope};
 use mq_protocol::MessageType;
 use mq_protocol::cluster::{PlaceTopicRequest, PutSubscriptionGroupRequest, PutTopicRequest};
 use mq_tests::{Cluster, CommandExt, TIMEOUT, block_on, wait_until};
@@ -154,6 +154,33 @@ fn concurrent_creations_agree_on_one_placement() {
     });
     assert!(topics.is_empty(), "{} topics have several placements: {topics:?}", topics.len());
     assert_eq!(cluster.admin("status").json()["complaints"], json!([]));
+}
+
+/// The leaders of the later broker groups always have a request waiting, and must still let the first one proceed.
+#[test]
+fn many_concurrent_placements_do_not_starve_each_other() {
+    const CALLERS_PER_GROUP: usize = 8;
+    let cluster = start();
+    for trial in 0..5 {
+        let results = block_on(async {
+            let admin = cluster.client().build().expect("a client").admin().timeout(TIMEOUT);
+            let requests = [A, B, C].repeat(CALLERS_PER_GROUP).into_iter().map(|group| {
+                let topic = PutTopicRequest {
+                    group: group.into(),
+                    name: format!("contended{trial}"),
+                    message_type: Some(MessageType::Fifo as u32),
+                    ..Default::default()
+                };
+                let placement = vec![group.to_owned()];
+                admin.place_topic(PlaceTopicRequest { topic: Some(topic), placement, ..Default::default() })
+            });
+            futures::future::join_all(requests).await
+        });
+        assert_eq!(results.iter().filter(|result| result.is_ok()).count(), CALLERS_PER_GROUP, "{results:?}");
+        let is_decided =
+            |result: &_| !matches!(result, Err(AdminError::Unavailable(_) | AdminError::Failed(_)));
+        assert!(results.iter().all(is_decided), "{results:?}");
+    }
 }
 
 /// Sets the placement of one copy, whatever the others have.

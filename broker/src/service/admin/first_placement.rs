@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use mq_protocol::cluster::{PlaceTopicRequest, TopicInfo};
+use mq_protocol::cluster::{ListTopicsResponse, PlaceTopicRequest, TopicInfo};
 use mq_protocol::plan;
 use mq_protocol::topic_type::takes_fifo;
 
@@ -18,13 +18,20 @@ use super::cluster_wide::survey_timeout;
 use super::topic_locks::{TopicLock, busy};
 use crate::cluster::registration::topic_info;
 use crate::group::BrokerGroup;
-use crate::model::{Error, ErrorCode, Resource, Result, resource};
+use crate::model::{ErrorCode, Resource, Result, resource};
 use crate::service::placement::retry_later;
 
 /// How often to ask a leader that is changing the topic.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long to leave the lock free for a leader that has precedence.
-const BACKOFF: Duration = Duration::from_millis(25);
+/// A wait ends this long before the deadline, so that its error reaches the caller.
+const MARGIN: Duration = Duration::from_millis(25);
+
+/// What the other broker groups have of a topic.
+enum Others {
+    Copies(Vec<(String, TopicInfo)>),
+    /// This one is changing the topic, and has precedence.
+    Preceding(String),
+}
 
 impl AdminService {
     /// Locks a copy, and returns the placement to store in it. Once a copy has one, the state machine guards it.
@@ -36,8 +43,8 @@ impl AdminService {
     ) -> Result<(TopicLock, Vec<String>)> {
         let (request, requested) = (&whole.topic.clone().unwrap_or_default(), whole.placement.clone());
         let topic = resource(&request.namespace, &request.name);
+        let lock = self.topic_locks.acquire(&group.name, &topic, deadline).await?;
         loop {
-            let lock = self.topic_locks.acquire(&group.name, &topic, deadline).await?;
             let own = group.topic(&topic.namespace, &topic.name).map(|known| topic_info(&known));
             plan::check_expected(whole, own.as_ref())?;
             let was_fifo = own.as_ref().is_some_and(TopicInfo::takes_fifo);
@@ -47,32 +54,27 @@ impl AdminService {
             {
                 return Ok((lock, requested));
             }
-            match self.other_copies(&group.name, &topic, deadline).await {
-                Ok(mut copies) => {
+            match self.other_copies(&group.name, &topic, deadline).await? {
+                Others::Copies(mut copies) => {
                     copies.extend(own.map(|own| (group.name.clone(), own)));
                     copies.sort_by(|(one, _), (other, _)| one.cmp(other));
                     let copies: Vec<_> =
                         copies.iter().map(|(holder, copy)| (holder.as_str(), copy)).collect();
                     return Ok((lock, plan::first_placement(request, requested, &copies)?));
                 }
-                Err(error)
-                    if error.code == ErrorCode::TooManyRequests && Instant::now() + BACKOFF < deadline =>
-                {
-                    drop(lock);
-                    tokio::time::sleep(BACKOFF).await;
+                Others::Preceding(other) => {
+                    // The next pass finds out whether a broker group that fails here matters.
+                    let wait = self.list_settled(&other, &topic, true, deadline);
+                    if lock.yield_during(wait).await.is_err() && Instant::now() + MARGIN >= deadline {
+                        return Err(busy(&topic));
+                    }
                 }
-                Err(error) => return Err(error),
             }
         }
     }
 
     /// Returns the copies in other broker groups. The routes stand in for an unreachable one that has no claim.
-    async fn other_copies(
-        &self,
-        own: &str,
-        topic: &Resource,
-        deadline: Instant,
-    ) -> Result<Vec<(String, TopicInfo)>> {
+    async fn other_copies(&self, own: &str, topic: &Resource, deadline: Instant) -> Result<Others> {
         let cluster = &self.broker.cluster;
         let cannot_place =
             |reason: &str| retry_later(format!("cannot place FIFO topic {:?}: {reason}", topic.name));
@@ -90,11 +92,16 @@ impl AdminService {
         let mut asked: BTreeSet<_> =
             routes.iter().map(|route| &route.broker_group).chain(&required).collect();
         asked.retain(|group| *group != own);
-        let (mut copies, reads) =
-            (Vec::new(), asked.iter().map(|group| self.settled_copy(own, group, topic, deadline)));
+        // Only the broker group that sorts first waits while it shows as changing, so there is no deadlock.
+        let reads = asked.iter().map(|group| self.list_settled(group, topic, own < group.as_str(), deadline));
+        let mut copies = Vec::new();
         for (&group, result) in asked.iter().zip(join_all(reads).await) {
             let copy = match result {
-                Ok(copy) => copy,
+                Ok(listed) if listed.changing => return Ok(Others::Preceding(group.clone())),
+                Ok(listed) => listed
+                    .topics
+                    .into_iter()
+                    .find(|copy| copy.namespace == topic.namespace && copy.name == topic.name),
                 Err(error) if error.code == ErrorCode::TooManyRequests => return Err(error),
                 Err(_) if required.contains(group) => {
                     return Err(cannot_place(&format!("no response from {group}")));
@@ -107,25 +114,23 @@ impl AdminService {
             };
             copies.extend(copy.map(|copy| (group.clone(), copy)));
         }
-        Ok(copies)
+        Ok(Others::Copies(copies))
     }
 
-    /// Returns the copy in `other` once its leader is not changing it. Only the broker group that sorts first waits
-    /// with its lock held, so there is no deadlock.
-    async fn settled_copy(
+    /// Lists a topic in `other`. With `waits`, it does so once that leader is not changing the topic.
+    async fn list_settled(
         &self,
-        own: &str,
         other: &str,
         topic: &Resource,
+        waits: bool,
         deadline: Instant,
-    ) -> Result<Option<TopicInfo>, Error> {
+    ) -> Result<ListTopicsResponse> {
         loop {
             let listed = self.list_topics_in(other, Some(topic), false, deadline).await?;
-            if !listed.changing {
-                let mut topics = listed.topics.into_iter();
-                return Ok(topics.find(|copy| copy.namespace == topic.namespace && copy.name == topic.name));
+            if !(listed.changing && waits) {
+                return Ok(listed);
             }
-            if other < own || Instant::now() + BACKOFF >= deadline {
+            if Instant::now() + MARGIN >= deadline {
                 return Err(busy(topic));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,5 +1,6 @@
 //! Runs the changes of one copy of a topic one at a time, and shows other leaders that one is under way.
 
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use mq_protocol::cluster::{BeginHandovers, HandoverCommand, ItemResult, Predeces
 use mq_protocol::command::HANDOVER;
 use mq_store::Term;
 use parking_lot::Mutex;
-use rustc_hash::FxHashSet;
+use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, oneshot};
 
 use crate::group::{BrokerGroup, encode_command};
@@ -22,7 +23,8 @@ type Key = [String; 3];
 
 #[derive(Default)]
 pub(crate) struct TopicLocks {
-    held: Mutex<FxHashSet<Key>>,
+    /// Whether each lock shows as a change to other leaders.
+    held: Mutex<FxHashMap<Key, bool>>,
     released: Notify,
 }
 
@@ -41,8 +43,8 @@ pub(super) fn busy(topic: &Resource) -> Error {
 }
 
 impl TopicLocks {
-    pub(super) fn is_held(&self, broker_group: &str, topic: &Resource) -> bool {
-        self.held.lock().contains(&key(broker_group, topic))
+    pub(super) fn is_changing(&self, broker_group: &str, topic: &Resource) -> bool {
+        self.held.lock().get(&key(broker_group, topic)) == Some(&true)
     }
 
     pub(super) async fn acquire(
@@ -54,7 +56,8 @@ impl TopicLocks {
         let key = key(broker_group, topic);
         loop {
             let released = self.released.notified();
-            if self.held.lock().insert(key.clone()) {
+            if let Entry::Vacant(free) = self.held.lock().entry(key.clone()) {
+                free.insert(true);
                 return Ok(TopicLock { locks: Arc::clone(self), key });
             }
             tokio::time::timeout_at(deadline.into(), released).await.map_err(|_| busy(topic))?;
@@ -63,6 +66,15 @@ impl TopicLocks {
 }
 
 impl TopicLock {
+    /// Shows the topic as unchanging to other leaders until `wait` ends. A released lock would pass to the next request
+    /// at once, and they might never find it free.
+    pub(super) async fn yield_during<T>(&self, wait: impl Future<Output = T>) -> T {
+        self.locks.held.lock().insert(self.key.clone(), false);
+        let result = wait.await;
+        self.locks.held.lock().insert(self.key.clone(), true);
+        result
+    }
+
     /// Proposes `command` with a handover from each of `predecessors`, and releases the lock once it is applied or
     /// discarded, even if the request ends earlier.
     pub(super) async fn commit(

@@ -91,7 +91,7 @@ impl AdminService {
             let view = &group.open()?.view;
             // Checked first, because the lock is released only after its change is visible.
             let changing =
-                self.topic_locks.is_held(&group.name, &resource(&request.namespace, &request.name));
+                self.topic_locks.is_changing(&group.name, &resource(&request.namespace, &request.name));
             let topics = match request.name.is_empty() {
                 true => view.topics(),
                 false => Vec::from_iter(view.topic(&request.namespace, &request.name)),
