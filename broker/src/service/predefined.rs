@@ -16,20 +16,12 @@ use crate::group::BrokerGroup;
 use crate::model::{Resource, Result, resource};
 use crate::state::WRITE;
 
-/// Returns whether a broker group has topics of its own and none of them takes sends.
-pub(super) fn is_closed(group: &BrokerGroup) -> bool {
-    let Ok(shared) = group.open().map(|open| open.view.shared()) else { return false };
-    let catalog = shared.catalog.read();
-    // Retry topics come first, and the first writable topic decides.
-    predefined::is_closed(catalog.all_topics().rev().map(|topic| (topic.name.as_str(), topic.permission)))
-}
-
 impl BrokerService {
     /// Returns whether a request creates its missing topic in `group`. None does while the group is being drained: it
     /// is closed, and one of its topics takes sends elsewhere.
     pub(super) async fn creates_topics(&self, group: &BrokerGroup, deadline: Instant) -> bool {
         let creates = group.settings().creates_topics();
-        if !creates || !is_closed(group) {
+        if !creates || !group.is_closed() {
             return creates;
         }
         let own = group.open().map(|open| open.view.topics()).unwrap_or_default();
@@ -55,7 +47,7 @@ impl BrokerService {
     ) -> Option<u32> {
         let names = (&*self.config.cluster, &*group.name);
         predefined::queues(names, &topic.name, []).filter(|_| names::topic(&topic.name).is_ok())?;
-        if group.open().is_err() || group.require_writable().is_err() || is_closed(group) {
+        if group.open().is_err() || group.require_writable().is_err() || group.is_closed() {
             return None;
         }
         // The other copies are checked as in the routes.

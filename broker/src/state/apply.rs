@@ -310,6 +310,7 @@ impl BrokerApply {
         let routes_changed = self.machine.update_routes(id.index.0);
         *self.shared.applied.lock() = id;
         if topics_changed || routes_changed {
+            self.shared.catalog.write().end_frame(id.index.0);
             let removed = self.shared.catalog.read().topics_removed();
             self.shared.topics_removed.store(removed, Ordering::Release);
             self.shared.topics_changed.send_replace(id.index.0);

@@ -297,6 +297,10 @@ impl Catalog {
         changed
     }
 
+    pub(crate) fn has_routed_queues(&self, topic_id: u32) -> bool {
+        self.routed_queues.contains_key(&topic_id)
+    }
+
     pub(crate) fn forget_routed_queues(&mut self, topic_id: u32) {
         self.routed_queues.remove(&topic_id);
     }

@@ -245,7 +245,8 @@ impl Machine {
         self.producers.end_frame(head.index, head.lease_time, batch);
         self.dedup.end_frame(head.index, head.lease_time, batch);
         effects.topics_changed |= self.update_routes(head.index);
-        if effects.topics_changed {
+        // Trims follow the frame's items under the same index, and can change routes too.
+        if effects.topics_changed && !effects.are_urgent() {
             self.catalog.write().end_frame(head.index);
         }
         Ok(results)

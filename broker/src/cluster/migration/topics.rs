@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use mq_protocol::MessageType;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::plan::{INHERIT, Queues, READ, WRITE};
-use mq_protocol::predefined::is_closed;
 use mq_remoting::migration::{Migration, Move, Stage};
 use mq_remoting::routes::AUTO_CREATE_TOPIC;
 
@@ -47,10 +46,11 @@ pub(super) fn published(settings: &Settings, group: &BrokerGroup, view: &StateVi
 
 /// Returns the topic whose route producers use for a new topic, if the broker group would create that.
 pub(super) fn template(settings: &Settings, group: &BrokerGroup) -> Option<(String, Queues)> {
-    let (own, topics) = (group.settings(), group.open().ok()?.view.topics());
-    let is_open = group.permission() & WRITE != 0
+    let own = group.settings();
+    let is_open = group.open().is_ok()
+        && group.permission() & WRITE != 0
         && !settings.read_only_groups.contains(&group.name)
-        && !is_closed(topics.iter().map(|topic| (topic.name.as_str(), topic.permission)));
+        && !group.is_closed();
     let (count, permission) = (own.default_topic_queues, READ | WRITE | INHERIT);
     (is_open && own.creates_topics())
         .then(|| (AUTO_CREATE_TOPIC.to_owned(), Queues { read: count, write: count, permission }))

@@ -17,6 +17,7 @@ use mq_protocol::feature_level::LARGE_BODIES;
 use mq_protocol::message::properties::name;
 use mq_protocol::message::{BODY_LIMIT, Release};
 use mq_protocol::placement::queue_of_message_group;
+use mq_protocol::predefined;
 use mq_raft::{ProposeError, Proposed};
 use mq_store::Term;
 use mq_store::item::EncodedItem;
@@ -64,6 +65,14 @@ enum KeyScope {
 }
 
 impl BrokerGroup {
+    /// Returns whether the group has topics of its own and none of them takes sends.
+    pub(crate) fn is_closed(&self) -> bool {
+        let Ok(shared) = self.open().map(|open| open.view.shared()) else { return false };
+        let catalog = shared.catalog.read();
+        // Retry topics come first, and the first writable topic decides.
+        predefined::is_closed(catalog.all_topics().rev().map(|topic| (topic.name.as_str(), topic.permission)))
+    }
+
     /// Rejects a body size that a member of an earlier release could not handle.
     pub(crate) fn require_body_support(
         &self,
@@ -108,8 +117,9 @@ impl BrokerGroup {
         }
         self.disk.admit()?;
         self.quorum_capacity.admit()?;
+        let routed = self.open()?.view.routed_queues(topic);
         let queues: Vec<u32> =
-            request.messages.iter().map(|message| self.queue_for(topic, message)).collect();
+            request.messages.iter().map(|message| self.queue_for(topic, routed, message)).collect();
         let mut items = Vec::with_capacity(request.messages.len());
         for (((index, message), queue), release) in (0..).zip(request.messages).zip(&queues).zip(&releases) {
             items.push(encode::item(request, index, message, *queue, *release, scope)?);
@@ -165,12 +175,13 @@ impl BrokerGroup {
     }
 
     /// Selects a write queue by message group, priority, the producer's choice or round-robin, in that order. The choice
-    /// of a remoting producer comes first.
-    fn queue_for(&self, topic: &Topic, message: &Message) -> u32 {
-        if let Some(queue) = message.queue.filter(|_| message.remoting.is_some()) {
-            return queue;
-        }
+    /// of a remoting producer comes first, if it is among the `routed` queues.
+    fn queue_for(&self, topic: &Topic, routed: u32, message: &Message) -> u32 {
         let queues = topic.write_queue_count().max(1);
+        if let Some(queue) = message.queue.filter(|_| message.remoting.is_some()) {
+            // A broadcasting consumer would start at the end of a queue that returns to the routes.
+            return if queue < routed { queue } else { queue % queues };
+        }
         if let Some(message_group) = property(message, name::SHARDING_KEY) {
             return queue_of_message_group(message_group, queues);
         }

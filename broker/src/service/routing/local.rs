@@ -9,7 +9,7 @@ use mq_raft::GroupState;
 
 use crate::group::BrokerGroup;
 use crate::model::BrokerError;
-use crate::service::{BrokerService, predefined};
+use crate::service::BrokerService;
 use crate::state::Topic;
 
 /// A broker group of this process that has started and is not retired.
@@ -56,7 +56,7 @@ impl BrokerService {
 
     /// Returns whether a local broker group has topics and none of them takes sends.
     pub(crate) fn is_closed(&self, broker_group: &str) -> bool {
-        self.cluster.groups.named(broker_group).is_some_and(|group| predefined::is_closed(group))
+        self.cluster.groups.named(broker_group).is_some_and(|group| group.is_closed())
     }
 
     /// Returns the topics without a namespace.

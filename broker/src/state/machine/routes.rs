@@ -2,7 +2,7 @@
 //!
 //! Consumers divide the listed queues among them, so an empty *closed* queue, one that is no write queue, would leave some
 //! idle. A route lists a number of queues, and therefore ends with the last one that has a stored or a pending message. A
-//! producer with an old route can still send to a later one, which is then listed again.
+//! send that was proposed before the change can still enter a later one, which is then listed again.
 //!
 //! The numbers are not stored, and apply decides nothing by them.
 
@@ -28,14 +28,13 @@ impl Machine {
         for id in stale {
             let topic = self.catalog.read().topic_by_id(id);
             let Some(topic) = topic.filter(|topic| topic.write_queues != 0) else {
-                self.catalog.write().forget_routed_queues(id);
+                if self.catalog.read().has_routed_queues(id) {
+                    self.catalog.write().forget_routed_queues(id);
+                }
                 continue;
             };
             let count = self.routed_queues(&topic);
             changed |= self.catalog.write().set_routed_queues(&topic, count, index);
-        }
-        if changed {
-            self.catalog.write().end_frame(index);
         }
         changed
     }

@@ -327,9 +327,11 @@ fn routes_end_with_the_last_closed_queue_that_has_a_stored_or_pending_message() 
 
     let minimums = [(queue_id(5), QueueOffset(1))].into();
     fixture.machine.raise_minimums(&minimums, &mut WriteBatch::new(), &mut fixture.effects);
-    assert!(fixture.machine.update_routes(fixture.log.len() as u64 - 1));
+    let index = fixture.log.len() as u64 - 1;
+    assert!(fixture.machine.update_routes(index));
+    fixture.machine.catalog.write().end_frame(index);
     assert_eq!(route(&fixture), (4, true), "retention has deleted it");
-    // A producer with an old route.
+    // A send that was proposed before the trim.
     fixture.send(1, 4);
     assert_eq!(route(&fixture), (5, true));
     fixture.apply_one(delayed((1, 1, 6), 300, Origin::Anonymous));

@@ -383,9 +383,19 @@ async fn routes_omit_empty_closed_queues_and_their_idle_consumers_are_named() {
         assert_eq!(cluster.problems().await, [""; 0]);
 
         // A producer with an old route.
+        let sent = ok(&mut members[0], send("t", 7, "late", &[])).await;
+        assert_eq!(sent.number::<u32>("queueId").ok(), Some(3));
+        assert_eq!(bodies(&ok(&mut members[3], pull("g", "t", 3, 0, 0)).await), ["late"]);
+        assert_eq!(cluster.problems().await, [""; 0]);
+
+        let resize =
+            |queues| PutTopicRequest { name: "t".into(), queues: Some(queues), ..Default::default() };
+        cluster.update_topic(resize(8)).await;
+        ok(&mut members[0], send("t", 7, "stored", &[])).await;
+        cluster.update_topic(resize(4)).await;
         ok(&mut members[0], send("t", 7, "late", &[])).await;
         cluster.wait_for_queues(8).await;
-        assert_eq!(bodies(&ok(&mut members[3], pull("g", "t", 7, 0, 0)).await), ["late"]);
+        assert_eq!(bodies(&ok(&mut members[3], pull("g", "t", 7, 0, 0)).await), ["stored", "late"]);
         assert_eq!(cluster.problems().await, ["idle_consumers t"]);
         let description = cluster.progress().await.problems.remove(0).description;
         assert!(description.contains(r#": "c", "d". "#), "{description}");
