@@ -50,7 +50,8 @@ impl Drop for AuditedChange {
     fn drop(&mut self) {
         let Self { caller, operation, details, result } = self;
         let (user, address) = (caller.proven_name(), caller.address.map(display));
-        tracing::info!(target: "audit", user, address, operation, result, request = details, "change");
+        let claimed_user = Some(caller.name()).filter(|name| *name != user);
+        tracing::info!(target: "audit", user, address, operation, result, request = details, claimed_user, "change");
     }
 }
 

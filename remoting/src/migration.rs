@@ -70,13 +70,21 @@ pub struct Source {
     pub carry: Option<Carry>,
 }
 
+impl Source {
+    /// Returns whether RocketMQ is frozen, and RaftMQ may lack some of its pending messages.
+    #[must_use]
+    pub fn is_carrying(&self) -> bool {
+        self.carry.is_some_and(|carry| !carry.is_complete)
+    }
+}
+
 /// The progress of copying the messages that RocketMQ has yet to deliver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Carry {
     /// Since when the frozen topics and all retry topics have been unreadable, in milliseconds since the epoch.
     pub frozen_at: Option<u64>,
-    /// Whether the messages that still waited have been copied.
-    pub has_pending: bool,
+    /// Whether the messages that were not due yet have been copied.
+    pub is_pending_copied: bool,
     /// Whether those that had become due have been copied after that.
     pub is_complete: bool,
     /// When a copy last found a message that a producer had sent to a frozen topic.

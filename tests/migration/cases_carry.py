@@ -20,6 +20,7 @@ RETRY_DELAY_S = 100
 FLOW_DELAYS_S = range(1, 100, 5)
 LEVELS = ["1s"] * 4 + [f"{RETRY_DELAY_S}s"] + ["1s"] * 13 + ["1d"] + [f"{delay}s" for delay in FLOW_DELAYS_S]
 READERS = ("first", "second")
+POP_GROUPS = ("running", "stopped")
 
 
 @dataclass
@@ -123,7 +124,9 @@ def carry(run: Run) -> str:
     new.migrate("back", "--all", status=REJECTED)
     new.migrate("finish")
     expect_far_copies(new, pending)
-    # `start` makes the next copy examine every message again.
+    # `start` makes the next copy examine every message again, and new copies would now go to another broker group.
+    closed = min(new.clients())
+    new.mqadmin("topic", "create", "-t", "reminders", "--broker-group", closed, "--perm", "4")
     for command in ("finish", "start", "finish"):
         expect("copied" not in new.migrate(command).stdout, f"a repeated `{command}` has copied messages again")
     master.send("reminders", b"late,none,0")
@@ -140,25 +143,33 @@ def carry(run: Run) -> str:
 
 @case("carry-pop", versions=("5.5.0",), install=install_java, fast=True)
 def carry_pop(run: Run) -> str:
-    """A POP consumer keeps failing on a message that another group has consumed."""
+    """A running and a stopped POP group have failed on a message that another group has consumed."""
     old = RocketMQ(run, masters=[MASTER], name_servers=1)
     old.create_topic("orders")
+    old.create_group("done")
     master, application = old.client(MASTER), Recorder(run)
-    for group in ("popping", "done"):
+    for group in POP_GROUPS:
         old.create_group(group)
-    old.set_pop_mode("popping", "orders")
-    master.commit("popping", "orders", 0, 0)
-    application.call("consumer", "popping", old.address, "popping", "orders", "pop")
+        old.set_pop_mode(group, "orders")
+        master.commit(group, "orders", 0, 0)
+        application.call("consumer", group, old.address, group, "orders", "pop")
     new = RaftMQ(run, old)
     master.send("orders", b"poison,fail,0")
     master.commit("done", "orders", 0, 1)
-    wait_until("the first attempt", lambda: application.of("rejected", "popping"))
+    wait_until("the first attempts", lambda: all(application.of("rejected", group) for group in POP_GROUPS))
+    application.call("stop", "stopped")
     new.migrate("start")
     new.migrate("move", "--all", "--unordered", "--carry")
     new.migrate("finish", "--carry")
     expect(master.query(Code.ALL_TOPICS)["topicConfigTable"]["orders"]["perm"] == 0, "the topic is not frozen")
-    old.stop_brokers()
-    wait_until("an attempt on RaftMQ", lambda: any(words[1] != MASTER for _, words in application.of("rejected", "popping")))
+    application.call("consumer", "stopped", old.address, "stopped", "orders", "pop")
+    for group in POP_GROUPS:
+        wait_until(f"an attempt of {group} on RaftMQ", lambda group=group: any(words[1] != MASTER for _, words in application.of("rejected", group)))
+    # `start` makes the next copy examine every message again.
+    new.migrate("start")
+    expect("copied" not in new.migrate("finish").stdout, "a retry was copied again after its group had started")
+    attempts = [int(words[2]) for _, words in application.of("rejected", "running")]
+    expect_equal("the running group's retry counts", attempts, list(range(len(attempts))))
     others = [message.id for client in new.clients().values() if client.max_offset("orders") for message in client.read_queue("done", "orders", 0)]
     expect_equal("the deliveries to the other group", others, [])
-    return "the retry continues on RaftMQ, for its group only"
+    return "each retry continues on RaftMQ for its group only, the running group's with its count"

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use mq_protocol::health::Finding;
 use mq_protocol::names::RETRY_PREFIX;
 use mq_remoting::listings::Route;
-use mq_remoting::migration::{Migration, Move, STATE};
+use mq_remoting::migration::{Migration, Move, STATE, topic_key};
 use mq_remoting::peer::Peer;
 use mq_remoting::routes::{READ_ONLY_GROUPS, STABLE_ADDRESSES};
 use mq_remoting::{Frame, fastjson, request, response};
@@ -148,8 +148,10 @@ pub(crate) async fn holds_now(servers: &NameServers, topic: &str) -> Result<bool
     if servers.is_empty() {
         return Ok(false);
     }
-    let migration = Migration::decode(&list(servers, STATE).await?)?;
-    Ok(migration.is_some_and(|migration| migration.topics.get(topic).is_some_and(Move::holds_raftmq)))
+    let Some(entry) = kv::get(servers, STATE, &topic_key(topic)).await? else { return Ok(false) };
+    serde_json::from_slice(&entry.value)
+        .map(|state: Move| state.holds_raftmq())
+        .map_err(|error| error.to_string())
 }
 
 fn name_servers(settings: Option<&Settings>) -> &[String] {

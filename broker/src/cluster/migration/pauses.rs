@@ -31,7 +31,7 @@ impl Pauses {
                 (topic.clone(), (self.held.get(topic).map_or_else(new, |(end, _)| *end), *direction))
             });
         self.held = held.collect();
-        let is_carrying = source.carry.is_some_and(|carry| !carry.is_complete) && !source.finished;
+        let is_carrying = source.is_carrying() && !source.finished;
         self.carry = is_carrying.then(|| self.carry.unwrap_or(now + CARRY_TIME));
     }
 

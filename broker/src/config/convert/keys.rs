@@ -3,7 +3,8 @@
 //! `keys.txt` has the fields of `BrokerConfig`, `MessageStoreConfig`, `NettyServerConfig`, `NettyClientConfig` and
 //! `AuthConfig`, and those of the controller, the container, tiered storage and the name server. Each paragraph is a
 //! mark and an explanation on one line, followed by keys. The mark `!` says that behaviour may change, `-` that it
-//! needs no attention, and `=` that the converter reads the key.
+//! needs no attention, and `=` that the converter reads the key. An explanation that begins with "Always on" also makes
+//! `updateBrokerConfig` accept `true` for its keys.
 
 /// Keys that share an explanation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -24,7 +24,7 @@ const PAGE_QUEUES: u32 = 1_024;
 const CLIENTS_PER_QUEUE: usize = 4;
 
 /// Whether a consumer group is going to read a topic.
-enum Reach {
+enum Consumption {
     /// It is, or nothing is known.
     Expected,
     Dropped,
@@ -35,7 +35,7 @@ enum Reach {
 /// A consumer group with those of its topics that are on the page.
 struct Row {
     consumer: Arc<SubscriptionGroup>,
-    topics: Vec<(Arc<Topic>, Reach)>,
+    topics: Vec<(Arc<Topic>, Consumption)>,
     problems: Vec<ConsumerProblem>,
     /// `None` unless the request asks for clients.
     clients: Option<Vec<Consumer>>,
@@ -99,18 +99,18 @@ impl AdminService {
                     return Ok((rows, format!("{id}:{}", topic.id)));
                 }
                 queues += if request.totals { 1 } else { topic.queues };
-                let reach = match (diagnosis.has_dropped(view, &row.consumer, &topic), request.totals) {
-                    (true, true) => Reach::Dropped,
-                    (false, true) => Reach::Expected,
+                let consumption = match (diagnosis.has_dropped(view, &row.consumer, &topic), request.totals) {
+                    (true, true) => Consumption::Dropped,
+                    (false, true) => Consumption::Expected,
                     (true, false) => {
                         row.problems.extend(diagnosis.dropped(view, &row.consumer, &topic));
-                        Reach::Dropped
+                        Consumption::Dropped
                     }
                     (false, false) => diagnosis
                         .unreachable((broker, view), &row.consumer, &topic)
-                        .map_or(Reach::Expected, Reach::Blocked),
+                        .map_or(Consumption::Expected, Consumption::Blocked),
                 };
-                row.topics.push((topic, reach));
+                row.topics.push((topic, consumption));
             }
             rows.push(row);
         }
@@ -136,7 +136,7 @@ fn measure(
 ) -> Result<ConsumerGroupLag, BrokerError> {
     let (open, consumer) = (group.open()?, &row.consumer);
     let (mut topics, mut problems) = (Vec::new(), row.problems.clone());
-    for (topic, reach) in &row.topics {
+    for (topic, consumption) in &row.topics {
         let mut queues = Vec::new();
         for queue in (0..if totals { 1 } else { topic.queues })
             .map(|queue| QueueId::new(topic.id, topic.incarnation, queue))
@@ -146,7 +146,7 @@ fn measure(
                 true => open.consumer.total_lag(consumer, topic)?,
                 false => open.consumer.queue_lag(consumer, queue)?,
             };
-            if matches!(reach, Reach::Dropped) {
+            if matches!(consumption, Consumption::Dropped) {
                 lag = QueueLag { lag: 0, in_flight: 0, oldest_store_time: None, ..lag };
             }
             if let Some(clients) = &row.clients {
@@ -157,7 +157,7 @@ fn measure(
             }
             queues.push(lag);
         }
-        if let Reach::Blocked(problem) = reach
+        if let Consumption::Blocked(problem) = consumption
             && queues.iter().any(|queue| queue.lag > 0)
         {
             problems.push(problem.clone());

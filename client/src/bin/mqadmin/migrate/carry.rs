@@ -6,11 +6,12 @@
 //! | Phase | Internal topics | Frozen topics |
 //! |---|---|---|
 //! | At first | The messages that still wait | All unread messages |
-//! | `has_pending` | All new messages | All unread messages, which include those that the first phase left out |
+//! | `is_pending_copied` | All new messages | All unread messages, which include those that the first phase left out |
 //! | `is_complete` | All new messages | Only those that did not come from an internal topic |
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mq_protocol::feature_level::MIGRATION_CARRY;
@@ -21,63 +22,25 @@ use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
 use mq_protocol::plan::READ;
 use mq_remoting::migration::{Carry, Kind, Move, Remainder, Source, Unread};
 use mq_runtime::clock::SystemClock;
-use parking_lot::Mutex;
 
 use super::backlog::{COMMIT_TIME, is_direct};
 use super::context::{Context, View};
 use super::copies::{self, Progress, Queue, Role, Target};
-use super::pending::{self, Checkpoint, ROLLS, SCHEDULE_TOPIC, TIMER_TOPIC, TimerKey};
+use super::pending::{self, Checkpoint, ROLLS, SCHEDULE_TOPIC, TIMER_TOPIC};
 use super::remote::concurrently;
 use super::rocketmq::Master;
+use super::wheels::Wheel;
 use super::{dead_letters, finish, routes};
 use crate::error::{CliError, CliResult};
 use crate::{output, printable};
 
 /// A slave of RocketMQ 5 adopts its master's permissions once a minute.
 const SLAVE_SYNC_TIME: Duration = Duration::from_secs(65);
-/// How long a round copies. The due messages are the urgent ones, and their number is limited by the length of a round.
-const DUE_TURNS: usize = 60;
-const PENDING_TURNS: usize = 3;
+/// For how many lease periods a round copies. The due messages are the urgent ones, and their number is limited by the length of a round.
+const DUE_LEASES: usize = 60;
+const PENDING_LEASES: usize = 3;
 /// The newest messages of a frozen queue in which `status` looks for a late send.
 const LATEST_MAX: u64 = 32;
-
-/// What a master's timer queue contains besides the applications' timers.
-#[derive(Clone, Default)]
-struct Wheel {
-    /// The offset up to which it has been read.
-    next: u64,
-    /// A recall follows its timer in the queue, so all must be known before the first timer is copied.
-    recalled: BTreeSet<TimerKey>,
-    /// When the last POP delivery becomes visible again.
-    popped_until: u64,
-}
-
-/// By the master's address.
-#[derive(Default)]
-pub(super) struct Wheels(Mutex<BTreeMap<String, Wheel>>);
-
-impl Wheels {
-    /// Reads a master's timer queue from an offset, or from where it stopped, to the end.
-    async fn read(&self, master: &Master, from: u64) -> CliResult<Wheel> {
-        let (key, stored) = (master.server.address().to_owned(), master.stored(TIMER_TOPIC, 0, from).await?);
-        let mut wheel =
-            self.0.lock().remove(&key).filter(|wheel| wheel.next <= stored.end).unwrap_or_default();
-        wheel.next = wheel.next.max(stored.start);
-        while wheel.next < stored.end {
-            let entries;
-            (entries, wheel.next) = master.pull((TIMER_TOPIC, 0), wheel.next, pending::entry).await?;
-            for entry in entries.into_iter().flatten() {
-                if entry.is_recall {
-                    wheel.recalled.insert(entry.key());
-                } else if entry.is_popped {
-                    wheel.popped_until = wheel.popped_until.max(entry.due.unwrap_or(0));
-                }
-            }
-        }
-        self.0.lock().insert(key, wheel.clone());
-        Ok(wheel)
-    }
-}
 
 /// Does the slow part of the first copy while RocketMQ still delivers.
 pub(super) async fn prepare(cx: &Context<'_>, view: &View) -> CliResult {
@@ -149,12 +112,10 @@ async fn unread(cx: &Context<'_>, view: &View, topic: &str, state: &Move) -> Cli
     for (master, copy) in view.old.copies(topic) {
         let queues = copy.queues().map(async |queue| {
             let stored = master.stored(topic, queue, master.slowest(groups, topic, queue)).await?;
-            let mut first = stored.end;
-            for group in groups {
-                first = first
-                    .min(cx.filters.next_needed(&view.old, master, (topic, queue), group, &stored).await?);
-            }
-            Ok([first, stored.end])
+            Ok([
+                cx.filters.first_needed(&view.old, master, (topic, queue), groups, &stored).await?,
+                stored.end,
+            ])
         });
         found.insert(master.name.clone(), concurrently(queues).await?);
     }
@@ -175,11 +136,8 @@ async fn frozen_queue<'a>(
     let consumed =
         groups.iter().filter_map(|group| master.committed(group, topic, number)).max().unwrap_or(0);
     // Consumers without an offset in the broker have read about as far as any other.
-    let mut start = end.max(consumed).clamp(queue.offsets.start, queue.offsets.end);
-    for group in groups {
-        start = start
-            .min(cx.filters.next_needed(&view.old, master, (topic, number), group, &queue.offsets).await?);
-    }
+    let needed = cx.filters.first_needed(&view.old, master, (topic, number), &groups, &queue.offsets).await?;
+    let start = end.max(consumed).clamp(queue.offsets.start, queue.offsets.end).min(needed);
     queue.offsets.start = start;
     Ok((queue, consumed.saturating_sub(start)))
 }
@@ -219,7 +177,11 @@ async fn pending_queues<'a>(view: &'a View, progress: &Progress, carry: Carry) -
         for (number, delivered) in (0..).zip(pending::delay_offsets(master).await?) {
             found.push(
                 progress
-                    .queue(master, (SCHEDULE_TOPIC, number), if carry.has_pending { 0 } else { delivered })
+                    .queue(
+                        master,
+                        (SCHEDULE_TOPIC, number),
+                        if carry.is_pending_copied { 0 } else { delivered },
+                    )
                     .await?,
             );
         }
@@ -288,7 +250,10 @@ pub(super) async fn advance(cx: &Context<'_>, view: &mut View) -> CliResult<Vec<
         }
     };
     if remaining.is_empty() && !carry.is_complete {
-        remaining.push(Remainder::new(Kind::Delayed, "those that became due during the copy are next"));
+        remaining.push(Remainder::new(
+            Kind::Delayed,
+            "the messages that became due during the copy are not copied yet",
+        ));
     }
     // RocketMQ accepts sends whatever the permission, so only a quiet period shows that the producers have moved.
     if carry.late_send_at.is_some_and(|at| now < at + view.store.source.route_refresh_ms) {
@@ -301,21 +266,31 @@ pub(super) async fn advance(cx: &Context<'_>, view: &mut View) -> CliResult<Vec<
 async fn copy(cx: &Context<'_>, view: &View, carry: &mut Carry) -> CliResult<Vec<Remainder>> {
     let mut progress = Progress::read(cx).await?;
     let mut pending = pending_queues(view, &progress, *carry).await?;
-    if carry.has_pending && pending.iter().any(Queue::has_shrunk) {
+    if carry.is_pending_copied && pending.iter().any(Queue::has_shrunk) {
         // Its new messages cannot be told from those that were delivered before the freeze.
         *carry = Carry { frozen_at: carry.frozen_at, ..Carry::default() };
         return Ok(Vec::new());
     }
-    let (mut selection, mut remaining) = (
-        Selection { view, carry: *carry, wheels: BTreeMap::new(), has_late_send: Cell::new(false) },
-        Vec::new(),
-    );
+    let retry_readers = view.old.connected().await?.iter().filter_map(|(group, members)| {
+        members.subscription_table.contains_key(&format!("{RETRY_PREFIX}{group}")).then_some(group.as_str())
+    });
+    let mut selection = Selection {
+        view,
+        carry: *carry,
+        wheels: BTreeMap::new(),
+        retry_readers: retry_readers.collect(),
+        has_late_send: Cell::new(false),
+    };
+    let mut remaining = Vec::new();
     for master in view.old.masters.iter().filter(|master| master.has_timers()) {
         let new = pending.iter().find(|queue| queue.master.name == master.name && queue.topic == TIMER_TOPIC);
-        let from =
-            if view.store.source.finished { new.map_or(u64::MAX, |queue| queue.offsets.start) } else { 0 };
-        let (wheel, checkpoint) = (cx.wheels.read(master, from).await?, Checkpoint::read(master).await?);
-        if wheel.popped_until > 0 && !checkpoint.has_passed(wheel.popped_until) {
+        let is_repeat = view.store.source.finished && carry.is_complete;
+        let from = if is_repeat { new.map_or(u64::MAX, |queue| queue.offsets.start) } else { 0 };
+        let (wheel, checkpoint) =
+            (cx.wheels.read(master, from).await?, Checkpoint::read(&master.server).await?);
+        // A delivery that has left the wheel since the round began may have escaped its scan of the revive queues.
+        let has_left = master.timer_checkpoint.is_some_and(|earlier| earlier.has_passed(wheel.popped_until));
+        if wheel.popped_until > 0 && !has_left {
             let text = format!("popped and invisible, until {}", printable::time(wheel.popped_until));
             remaining.push(Remainder {
                 until: Some(wheel.popped_until),
@@ -324,6 +299,8 @@ async fn copy(cx: &Context<'_>, view: &View, carry: &mut Carry) -> CliResult<Vec
         }
         selection.wheels.insert(master.name.as_str(), (wheel, checkpoint));
     }
+    // A message that the first phase left out as delivered shows in its queue only once it has been dispatched.
+    let is_dispatched = !concurrently(view.old.masters.iter().map(is_dispatching)).await?.contains(&true);
     let mut due = Vec::new();
     for (queue, consumed) in due_queues(cx, view, &progress).await? {
         if consumed > 0 {
@@ -335,21 +312,28 @@ async fn copy(cx: &Context<'_>, view: &View, carry: &mut Carry) -> CliResult<Vec
         }
         due.push(queue);
     }
-    for queues in [(&mut due[..], DUE_TURNS), (&mut pending[..], PENDING_TURNS)] {
+    for queues in [(&mut due[..], DUE_LEASES), (&mut pending[..], PENDING_LEASES)] {
         progress.copy(cx, view, queues, |queue, record| selection.target(queue, record)).await?;
     }
-    carry.is_complete |= carry.has_pending && due.iter().all(Queue::is_done);
-    carry.has_pending |= pending.iter().all(Queue::is_done);
+    carry.is_complete |= carry.is_pending_copied && is_dispatched && due.iter().all(Queue::is_done);
+    carry.is_pending_copied |= pending.iter().all(Queue::is_done);
     carry.late_send_at = selection.has_late_send.get().then(SystemClock::wall_now_ms).or(carry.late_send_at);
     remaining.extend(due.iter().chain(&pending).filter(|queue| !queue.offsets.is_empty()).map(remainder));
     Ok(remaining)
+}
+
+/// Returns whether a master's log has messages that are not in their queues yet.
+async fn is_dispatching(master: &Master) -> CliResult<bool> {
+    Ok(master.runtime_info().await?("dispatchBehindBytes").is_some_and(|bytes| bytes > 0))
 }
 
 /// Decides which records are copied.
 struct Selection<'a> {
     view: &'a View,
     carry: Carry,
-    wheels: BTreeMap<&'a str, (Wheel, Checkpoint)>,
+    wheels: BTreeMap<&'a str, (Arc<Wheel>, Checkpoint)>,
+    /// The groups whose running members pull their retry topic, as remoting push consumers do even in POP mode.
+    retry_readers: BTreeSet<&'a str>,
     has_late_send: Cell<bool>,
 }
 
@@ -371,7 +355,10 @@ impl<'a> Selection<'a> {
         }
         let old = &self.view.old;
         let (role, topic) = match old.retry_owner(topic) {
-            Some((group, Some(origin))) => (Role::PopRetry { group: old.group(group)? }, origin),
+            Some((group, Some(origin))) => (
+                Role::PopRetry { group: old.group(group)?, is_pulled: self.retry_readers.contains(group) },
+                origin,
+            ),
             Some((group, None)) => {
                 (Role::Retry { group: old.group(group)? }, get(property::RETRY_TOPIC).unwrap_or(""))
             }
@@ -379,7 +366,7 @@ impl<'a> Selection<'a> {
         };
         let state = self.view.store.topics.get(topic);
         let is_wanted = match role {
-            Role::Retry { group } | Role::PopRetry { group } => {
+            Role::Retry { group } | Role::PopRetry { group, .. } => {
                 state.is_none_or(|state| !state.abandoned.contains(group))
             }
             _ => state.is_some_and(|state| state.frozen.is_some()) && old.copies(topic).next().is_some(),
@@ -399,14 +386,14 @@ impl<'a> Selection<'a> {
         let (entry, (wheel, checkpoint)) = (pending::entry(record)?, self.wheels.get(master.name.as_str())?);
         // RocketMQ appends a far timer again every two days.
         let is_new = find(record.properties, ROLLS).is_none();
-        if entry.is_recall && is_new && self.carry.has_pending {
+        if entry.is_recall && is_new && self.carry.is_pending_copied {
             output::warning(format!(
                 "the recall of timer {} on RocketMQ does not affect a copy on RaftMQ",
                 entry.id
             ));
         }
-        let is_needed =
-            !entry.is_recall && if self.carry.has_pending { is_new } else { checkpoint.is_waiting(&entry) };
+        let is_needed = !entry.is_recall
+            && if self.carry.is_pending_copied { is_new } else { checkpoint.is_waiting(&entry) };
         let slot =
             entry.due.filter(|_| is_needed && !entry.is_popped && !wheel.recalled.contains(&entry.key()))?;
         // The wheel rounds the time down, and delivers at the end of that slot.

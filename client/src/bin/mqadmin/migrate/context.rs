@@ -14,13 +14,13 @@ use mq_remoting::routes::READ_ONLY_GROUPS;
 use serde_json::json;
 
 use super::backlog::Sends;
-use super::carry::Wheels;
 use super::filters::Filters;
 use super::pending::Scans;
 use super::producers::Senders;
 use super::remote::{Pool, Server, SourceSecurity};
 use super::rocketmq::{Pools, RocketMq};
 use super::store::Store;
+use super::wheels::Wheels;
 use crate::error::{CliError, CliResult};
 use crate::options::GlobalOptions;
 use crate::{metadata, output, printable};

@@ -37,13 +37,14 @@ pub(super) const PROGRESS: &str = "MIGRATION_DEAD_LETTERS";
 const LEASE_KEY: &str = "lease";
 /// The property of a copy that names its original.
 const ORIGINAL: &str = "MIGRATED_FROM";
-/// The property of a copy with `fingerprint@place`. RocketMQ stores a pending message again in each place that it passes.
+/// The property of a copy with `identity@topic/rolls`. RocketMQ stores a pending message again in each topic that it passes,
+/// and whenever it rolls a far timer.
 const CONTENT: &str = "MIGRATED_CONTENT";
 /// The properties that would delay a copy or describe RocketMQ's storage, besides those of timers.
 const DROPPED: [&str; 6] =
     [property::DELAY_LEVEL, property::TRAN_MSG, "REAL_TOPIC", "REAL_QID", "CLUSTER", "__CRC32#"];
 /// How long a command copies before it renews its lease.
-const TURN_TIME: Duration = Duration::from_secs(5);
+const LEASE_PERIOD: Duration = Duration::from_secs(5);
 /// The largest page of a lookup.
 const LOOKUP_MAX: u32 = 64;
 
@@ -58,9 +59,10 @@ pub(super) enum Role<'a> {
     DeadLetter {
         group: &'a str,
     },
-    /// A POP consumer reads no retry topic on RaftMQ, so its retry is stored as a dead letter and redriven.
+    /// Stored in the retry topic if the group pulls that. Otherwise it is stored as a dead letter and redriven.
     PopRetry {
         group: &'a str,
+        is_pulled: bool,
     },
 }
 
@@ -96,12 +98,9 @@ async fn put(cx: &Context<'_>, key: &str, value: u64, expected: u64) -> CliResul
 
 /// Makes the next copy examine every message again.
 pub(super) async fn rewind(cx: &Context<'_>) -> CliResult {
-    for (key, (_, expected)) in
-        Progress::read(cx).await?.entries.into_iter().filter(|(key, _)| key != LEASE_KEY)
-    {
-        put(cx, &key, 0, expected).await?;
-    }
-    Ok(())
+    let entries = Progress::read(cx).await?.entries;
+    let advanced = entries.iter().filter(|(key, (offset, _))| *key != LEASE_KEY && *offset > 0);
+    concurrently(advanced.map(|(key, (_, expected))| put(cx, key, 0, *expected))).await.map(drop)
 }
 
 impl Progress {
@@ -130,13 +129,13 @@ impl Progress {
         Ok(Queue { master, topic, number, offsets, key, recorded })
     }
 
-    /// Copies for at most `turns` times [`TURN_TIME`], unless another command has the lease, and advances the offsets of
+    /// Copies for at most `periods` times [`LEASE_PERIOD`], unless another command has the lease, and advances the offsets of
     /// `queues`. It leaves out the messages for which `target` returns `None`.
     pub(super) async fn copy<'a>(
         &mut self,
         cx: &Context<'_>,
         view: &View,
-        (queues, turns): (&mut [Queue<'a>], usize),
+        (queues, periods): (&mut [Queue<'a>], usize),
         target: impl Fn(&Queue<'a>, &Record<'_>) -> Option<Target<'a>>,
     ) -> CliResult {
         let (leased_until, mut held) = self.entries.get(LEASE_KEY).copied().unwrap_or_default();
@@ -144,9 +143,10 @@ impl Progress {
         if self.read_at < leased_until || queues.iter().all(Queue::is_done) {
             return Ok(());
         }
-        for _ in 0..turns {
+        for _ in 0..periods {
             // The lease outlasts the last send. After an error it is left to expire, because that send may still take effect.
-            let (deadline, duration) = (Instant::now() + TURN_TIME, TURN_TIME + cx.options.message_timeout());
+            let (deadline, duration) =
+                (Instant::now() + LEASE_PERIOD, LEASE_PERIOD + cx.options.message_timeout());
             held = put(cx, LEASE_KEY, SystemClock::wall_now_ms() + duration.as_millis() as u64, held).await?;
             let copies = queues.iter_mut().filter(|queue| !queue.is_done()).map(async |queue| {
                 let noun =
@@ -191,30 +191,30 @@ impl<'a> Queue<'a> {
         while !self.offsets.is_empty() && Instant::now() < deadline {
             let convert = |record: &Record<'_>| {
                 let target = self.offsets.contains(&record.queue_offset).then(|| target(self, record))??;
-                Some(Letter::new(view, self, record, target))
+                Some(Outgoing::new(view, self, record, target))
             };
-            let (letters, mut next) =
+            let (batch, mut next) =
                 self.master.pull((self.topic, self.number), self.offsets.start, convert).await?;
-            let letters = letters.into_iter().flatten().collect::<CliResult<Vec<_>>>()?;
-            let mut rest = &letters[..];
+            let batch = batch.into_iter().flatten().collect::<CliResult<Vec<_>>>()?;
+            let mut rest = &batch[..];
             while let Some(first) = rest.first() {
                 // The lookup of a message must see the copies of earlier ones with its id.
                 let is_new = |index: &usize| rest[..*index].iter().all(|other| other.id != rest[*index].id);
                 let (chunk, after) = rest.split_at((0..rest.len().min(width)).take_while(is_new).count());
-                let found = try_join_all(chunk.iter().map(|letter| letter.find_copy(cx))).await?;
+                let found = try_join_all(chunk.iter().map(|message| message.find_copy(cx, view))).await?;
                 if Instant::now() >= deadline {
                     next = first.offset;
                     break;
                 }
-                count += found.iter().filter(|offset| offset.is_none()).count();
+                count += found.iter().filter(|copy| copy.is_none()).count();
                 let stores =
-                    chunk.iter().zip(found).map(|(letter, found)| letter.store(cx, view, &self.key, found));
+                    chunk.iter().zip(found).map(|(message, found)| message.store(cx, view, &self.key, found));
                 // The remedy in an error skips everything up to that message, so all earlier ones must be stored.
                 join_all(stores).await.into_iter().collect::<CliResult>()?;
                 rest = after;
             }
             self.offsets.start = next.min(self.offsets.end);
-            if !letters.is_empty() {
+            if !batch.is_empty() {
                 self.record(cx).await?;
             }
         }
@@ -241,16 +241,23 @@ fn describe(Queue { master, topic, number, .. }: &Queue<'_>, record: &Record<'_>
     [original, format!("{master}/{born_timestamp}/{reconsume_times}/{body_crc}@{topic}/{rolls}")]
 }
 
-/// Returns whether two values of [`CONTENT`] show one message in two places, given that their records have the same id. Equal
-/// records in one place were sent separately.
-fn has_moved(one: &str, other: &str) -> bool {
+/// Returns whether two values of [`CONTENT`] are two records of one message, given that they have the same id. Equal
+/// records in one topic and roll were sent separately.
+fn is_same_message(one: &str, other: &str) -> bool {
     one.rsplit_once('@')
         .zip(other.rsplit_once('@'))
         .is_some_and(|(one, other)| one.0 == other.0 && one.1 != other.1)
 }
 
+/// Where a copy is stored.
+struct Location {
+    broker_group: String,
+    topic: String,
+    offset: u64,
+}
+
 /// A message that is ready to be sent.
-struct Letter<'a> {
+struct Outgoing<'a> {
     id: String,
     offset: u64,
     original: String,
@@ -261,7 +268,7 @@ struct Letter<'a> {
     send: Frame,
 }
 
-impl<'a> Letter<'a> {
+impl<'a> Outgoing<'a> {
     fn new(view: &View, source: &Queue<'_>, record: &Record<'_>, target: Target<'a>) -> CliResult<Self> {
         let invalid =
             |error: FormatError| CliError::failed(format!("invalid message in {}: {error}", source.key));
@@ -270,7 +277,7 @@ impl<'a> Letter<'a> {
             Properties::parse(record.properties).map_err(invalid)?.iter().collect();
         properties
             .retain(|key, value| !value.is_empty() && !DROPPED.contains(key) && !key.starts_with("TIMER_"));
-        // The Go client gives the messages of a batch no id. A pending message must get the same one in each place.
+        // The Go client gives the messages of a batch no id. A pending message must get the same one in each topic.
         let unnamed = match target.role {
             Role::DeadLetter { .. } => {
                 format!("{:016X}{:016X}", record.store_timestamp, record.physical_offset)
@@ -290,8 +297,10 @@ impl<'a> Letter<'a> {
         let (broker_group, queue) = destination(view, &target.topic, hash)?;
         let (topic, queue) = match target.role {
             Role::Message => (target.topic.clone(), queue),
-            Role::Retry { group } => (format!("{RETRY_PREFIX}{group}"), 0),
-            Role::DeadLetter { group } | Role::PopRetry { group } => {
+            Role::Retry { group } | Role::PopRetry { group, is_pulled: true } => {
+                (format!("{RETRY_PREFIX}{group}"), 0)
+            }
+            Role::DeadLetter { group } | Role::PopRetry { group, .. } => {
                 (format!("{DEAD_LETTER_PREFIX}{group}"), 0)
             }
         };
@@ -319,11 +328,28 @@ impl<'a> Letter<'a> {
         })
     }
 
-    /// Returns the queue offset of an earlier copy.
-    async fn find_copy(&self, cx: &Context<'_>) -> CliResult<Option<u64>> {
+    /// Looks for an earlier copy. It may be in any broker group, because the topic's copies may have changed since.
+    async fn find_copy(&self, cx: &Context<'_>, view: &View) -> CliResult<Option<Location>> {
+        // The group may have started or stopped since. A copy in the retry topic can have become a dead letter.
+        let topics = match self.role {
+            Role::PopRetry { group, .. } => {
+                vec![format!("{RETRY_PREFIX}{group}"), format!("{DEAD_LETTER_PREFIX}{group}")]
+            }
+            _ => vec![self.topic.clone()],
+        };
+        for topic in topics {
+            let lookups = view.new.inventory.groups.keys().map(|group| self.find_in(cx, group, &topic));
+            if let Some(copy) = try_join_all(lookups).await?.into_iter().flatten().next() {
+                return Ok(Some(copy));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn find_in(&self, cx: &Context<'_>, group: &str, topic: &str) -> CliResult<Option<Location>> {
         let request = FindMessagesRequest {
-            group: self.broker_group.clone(),
-            topic: self.topic.clone(),
+            group: group.to_owned(),
+            topic: topic.to_owned(),
             by: Some(By::MessageId(self.id.clone())),
             max: LOOKUP_MAX,
             with_delayed: true,
@@ -337,15 +363,19 @@ impl<'a> Letter<'a> {
         let mut records = found.into_iter().rev().filter_map(|found| found.record);
         let copy = records.find(|copy| {
             copy.properties.get(ORIGINAL) == Some(&self.original)
-                || copy.properties.get(CONTENT).is_some_and(|other| has_moved(other, &self.content))
+                || copy.properties.get(CONTENT).is_some_and(|other| is_same_message(other, &self.content))
         });
-        Ok(copy.map(|copy| copy.offset))
+        Ok(copy.map(|copy| Location {
+            broker_group: group.to_owned(),
+            topic: topic.to_owned(),
+            offset: copy.offset,
+        }))
     }
 
     /// Sends the message unless a copy was `found`. `key` is that of its queue.
-    async fn store(&self, cx: &Context<'_>, view: &View, key: &str, found: Option<u64>) -> CliResult {
-        let offset = match found {
-            Some(offset) => offset,
+    async fn store(&self, cx: &Context<'_>, view: &View, key: &str, found: Option<Location>) -> CliResult {
+        let Location { broker_group, topic, offset } = match found {
+            Some(found) => found,
             None => {
                 let next = self.offset + 1;
                 let remedy = format!(
@@ -354,12 +384,15 @@ impl<'a> Letter<'a> {
                 let sent = cx.broker_group(view, &self.broker_group)?.call(self.send.clone()).await;
                 let sent =
                     sent.map_err(|error| if error.may_pass() { error } else { error.with_note(&remedy) })?;
-                sent.number("queueOffset").map_err(CliError::failed)?
+                let offset = sent.number("queueOffset").map_err(CliError::failed)?;
+                Location { broker_group: self.broker_group.clone(), topic: self.topic.clone(), offset }
             }
         };
-        let Role::PopRetry { group } = self.role else { return Ok(()) };
+        let (Role::PopRetry { .. }, Some(group)) = (self.role, topic.strip_prefix(DEAD_LETTER_PREFIX)) else {
+            return Ok(());
+        };
         let request = RedriveDeadLettersRequest {
-            group: self.broker_group.clone(),
+            group: broker_group,
             consumer_group: group.to_owned(),
             all: true,
             from: offset,
@@ -394,10 +427,10 @@ fn destination(view: &View, topic: &str, hash: u32) -> CliResult<(String, u32)> 
 
 #[cfg(test)]
 mod tests {
-    use super::has_moved;
+    use super::is_same_message;
 
     #[test]
-    fn equal_records_are_one_message_only_in_different_places() {
+    fn equal_records_are_one_message_only_in_different_topics_or_rolls() {
         let pending = "a/1/0/7@rmq_sys_wheel_timer/0";
         for (other, expected) in [
             ("a/1/0/7@rmq_sys_wheel_timer/1", true),
@@ -406,7 +439,7 @@ mod tests {
             ("a/2/0/7@orders/0", false),
             ("b/1/0/7@orders/0", false),
         ] {
-            assert_eq!(has_moved(pending, other), expected, "{other}");
+            assert_eq!(is_same_message(pending, other), expected, "{other}");
         }
     }
 }

@@ -61,6 +61,22 @@ impl Filters {
         self.0.lock().clear();
     }
 
+    /// Like [`Self::next_needed`], for any of several groups.
+    pub(super) async fn first_needed(
+        &self,
+        old: &RocketMq,
+        master: &Master,
+        queue: (&str, u32),
+        groups: &[&str],
+        stored: &Range<u64>,
+    ) -> CliResult<u64> {
+        let mut first = stored.end;
+        for group in groups {
+            first = first.min(self.next_needed(old, master, queue, group, stored).await?);
+        }
+        Ok(first)
+    }
+
     /// Returns the first of the `stored` offsets that a group has not consumed and may want, or their end. Only the filter of a
     /// running group is known.
     pub(super) async fn next_needed(

@@ -145,17 +145,13 @@ async fn verify(
     view.store.put_source(&cx.admin, Source { finished, was_finished, ..view.store.source.clone() }).await?;
     report.source = view.store.source.clone();
     let verdict = match verdict {
-        _ if is_carrying(view) => Verdict::Carrying,
+        _ if view.store.source.is_carrying() => Verdict::Carrying,
         _ if is_stuck => Verdict::Stuck,
         Verdict::Done if !finished && report.other.is_empty() => Verdict::Changing,
         Verdict::Done if !finished => Verdict::Waiting,
         verdict => verdict,
     };
     Ok((verdict, report))
-}
-
-fn is_carrying(view: &View) -> bool {
-    view.store.source.carry.is_some_and(|carry| !carry.is_complete)
 }
 
 /// Returns the topics of a report that are not frozen yet, if messages must be carried over.
@@ -202,7 +198,7 @@ async fn seal(cx: &Context<'_>, view: &mut View) -> CliResult<Vec<Remainder>> {
         }
     }
     let times = round::times(view, SystemClock::wall_now_ms());
-    let goal = if is_carrying(view) { Stage::Opening } else { Stage::Drained };
+    let goal = if view.store.source.is_carrying() { Stage::Opening } else { Stage::Drained };
     let (next, mut waits) = stages::advance(&state, &seen, times, goal, MayClose::Now);
     waits.retain(|wait| wait.kind != Kind::LateSends);
     if next.stage != state.stage {

@@ -25,6 +25,7 @@ mod round;
 mod routes;
 mod stages;
 mod store;
+mod wheels;
 
 use std::time::{Duration, Instant};
 

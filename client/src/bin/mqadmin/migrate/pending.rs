@@ -15,7 +15,7 @@ use mq_remoting::{Frame, delay_levels, request};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::remote::concurrently;
+use super::remote::{Server, concurrently};
 use super::rocketmq::{Master, RocketMq};
 use crate::error::CliResult;
 use crate::printable;
@@ -83,7 +83,7 @@ pub(super) struct Checkpoint {
 }
 
 impl Checkpoint {
-    pub(super) async fn read(Master { server, .. }: &Master) -> CliResult<Self> {
+    pub(super) async fn read(server: &Server) -> CliResult<Self> {
         let body = server.call(Frame::request(GET_TIMER_CHECK_POINT)).await?.body;
         let [delivered, _, enqueued, ..] = body.as_chunks().0 else {
             return Err(server.unavailable("the timer checkpoint is too short"));
@@ -303,8 +303,8 @@ impl Tally<'_> {
         }
     }
 
-    async fn timers(&mut self, all_have_moved: bool) -> CliResult {
-        let (server, checkpoint) = (&self.master.server, Checkpoint::read(self.master).await?);
+    async fn timers(&mut self, checkpoint: Checkpoint, all_have_moved: bool) -> CliResult {
+        let server = &self.master.server;
         let (entries, mut unexamined) = self.scan(TIMER_TOPIC, 0, 0).await?;
         if unexamined > 0 && !all_have_moved {
             // A crash leaves the broker's own counts too low or too high, so in the end the whole wheel must be empty.
@@ -317,9 +317,8 @@ impl Tally<'_> {
             }
             unexamined = 0;
         } else if unexamined > 0 {
-            let runtime: Value = server.query(Frame::request(request::GET_BROKER_RUNTIME_INFO)).await?;
-            let number =
-                |key| runtime["table"][key].as_str().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX);
+            let runtime = self.master.runtime_info().await?;
+            let number = |key| runtime(key).unwrap_or(u64::MAX);
             unexamined =
                 unexamined.min(number("timerCongestNum").saturating_add(number("timerOffsetBehind")));
         }
@@ -374,8 +373,8 @@ pub(super) async fn count(
     }
     let halves = tally.scan(HALF_TOPIC, 0, master.committed(HALF_GROUP, HALF_TOPIC, 0).unwrap_or(0)).await?;
     tally.add(Kind::Transactions, halves, "open, or ended since the broker's last check", None);
-    if master.has_timers() {
-        tally.timers(all_have_moved).await?;
+    if let Some(checkpoint) = master.timer_checkpoint {
+        tally.timers(checkpoint, all_have_moved).await?;
     }
     if !without_copyable {
         tally.delay_levels().await?;

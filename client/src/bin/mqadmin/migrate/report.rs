@@ -79,7 +79,7 @@ impl Report {
     pub(super) fn disruption(&self) -> Option<&'static str> {
         if self.states().any(|state| state.stage == Stage::Closing) {
             Some("sends to the closing topics can fail")
-        } else if self.source.carry.is_some_and(|carry| !carry.is_complete) && !self.source.finished {
+        } else if self.source.is_carrying() && !self.source.finished {
             Some("RocketMQ's retries and delayed messages are not delivered")
         } else {
             self.states().any(|state| state.held).then_some("the held topics deliver no new messages")

@@ -16,6 +16,7 @@ use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 
 use super::consumers::{self, Members};
+use super::pending::Checkpoint;
 use super::remote::{Pool, Server, concurrently};
 use crate::error::{CliError, CliResult};
 use crate::metadata::{expand_references, is_system_group, is_system_topic};
@@ -54,7 +55,9 @@ pub(super) struct Master {
     pub groups: Map<String, Value>,
     /// The topics that each group may not read.
     pub forbidden: Value,
-    /// By `topic@group` and queue. They are older than everything else that is read from this master.
+    /// The progress of its timer wheel, if it has one. It is older than the offsets.
+    pub timer_checkpoint: Option<Checkpoint>,
+    /// By `topic@group` and queue. They are older than the topics and the queues.
     offsets: BTreeMap<String, BTreeMap<i32, i64>>,
 }
 
@@ -257,6 +260,9 @@ impl Master {
             expand_references(&server.query(Frame::request(code)).await?)
                 .map_err(|error| server.unavailable(error))
         };
+        let has_timers =
+            settings.get("timerWheelEnable").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let timer_checkpoint = if has_timers { Some(Checkpoint::read(&server).await?) } else { None };
         let mut offsets = table(request::GET_ALL_CONSUMER_OFFSET).await?;
         let mut topics = table(request::GET_ALL_TOPIC_CONFIG).await?;
         let mut groups = table(request::GET_ALL_SUBSCRIPTIONGROUP_CONFIG).await?;
@@ -269,6 +275,7 @@ impl Master {
             cluster: cluster.to_owned(),
             version,
             settings,
+            timer_checkpoint,
             topics: serde_json::from_value(take(&mut topics, "topicConfigTable")).map_err(invalid)?,
             static_topics: mappings.as_object().into_iter().flat_map(Map::keys).cloned().collect(),
             groups: serde_json::from_value(take(&mut groups, "subscriptionGroupTable")).map_err(invalid)?,
@@ -300,7 +307,13 @@ impl Master {
     }
 
     pub(super) fn has_timers(&self) -> bool {
-        self.is_enabled("timerWheelEnable")
+        self.timer_checkpoint.is_some()
+    }
+
+    /// Returns a lookup of the broker's current statistics.
+    pub(super) async fn runtime_info(&self) -> CliResult<impl Fn(&str) -> Option<u64> + use<>> {
+        let info: Value = self.server.query(Frame::request(request::GET_BROKER_RUNTIME_INFO)).await?;
+        Ok(move |key: &str| info["table"][key].as_str()?.parse().ok())
     }
 
     /// Returns all queues with their topics.

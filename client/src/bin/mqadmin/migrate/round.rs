@@ -61,6 +61,7 @@ pub(super) async fn repeat(
         if report.is_unknown() {
             cx.scans.clear();
             cx.filters.clear();
+            cx.wheels.clear();
         }
         let is_closed = report.states().any(|state| state.stage == Stage::Closing);
         // A round that fails leaves a change of permissions as incomplete as it was.
