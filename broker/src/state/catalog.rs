@@ -238,6 +238,11 @@ impl Catalog {
         (self.topics_index, self.topics())
     }
 
+    /// Returns a value that changes with every topic, and with the set of consumer groups.
+    pub(crate) fn version(&self) -> [u64; 3] {
+        [self.topics_index, self.groups.len() as u64, self.groups_removed]
+    }
+
     pub(crate) fn topics_index(&self) -> u64 {
         self.topics_index
     }

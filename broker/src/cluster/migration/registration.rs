@@ -20,7 +20,7 @@ use mq_runtime::{random, ticks};
 use serde_json::{Map, json};
 use tokio_util::sync::CancellationToken;
 
-use super::topics::{self, Table};
+use super::topics::{self, Inputs, Table};
 use super::{MigrationView, Settings, call, name_servers, query};
 use crate::group::{BrokerGroup, Groups};
 
@@ -50,9 +50,19 @@ struct Registration {
     address: String,
     /// RocketMQ 5 gives a contested id to the higher one. It is 0 unless the member leads.
     term: u64,
-    topics: Table,
+    /// The topic for automatic creation, once RocketMQ's brokers have stopped.
+    template: Option<(String, Queues)>,
     /// RocketMQ's cluster names, under which the broker group is also listed once RocketMQ's brokers have stopped.
     aliases: BTreeSet<String>,
+}
+
+/// The last registration in a name server.
+struct Sent {
+    registration: Registration,
+    topics: Table,
+    /// The latest from which `topics` follow. Rebuilding a large table in every round would keep a thread busy.
+    inputs: Inputs,
+    at: Instant,
 }
 
 /// The connection to one name server.
@@ -60,7 +70,7 @@ struct Connection {
     peer: Peer,
     /// Since when the name server has responded.
     since: Instant,
-    sent: Option<(Registration, Instant)>,
+    sent: Option<Sent>,
     /// Whether the migration is finished and the name server lists no broker of RocketMQ.
     has_replaced_source: bool,
     /// When it last listed one. An alias cannot be withdrawn, so it must not be registered during a broker's restart.
@@ -175,23 +185,26 @@ impl Registrar {
         let (listed, status) = (own.unwrap_or_default().addresses, group.raft.status());
         if let Some(mut wanted) = self.wanted(&settings, group, &status, &listed) {
             if connection.has_replaced_source && wanted.id == MASTER_ID {
-                wanted.topics.extend(topics::template(&settings, group));
+                wanted.template = topics::template(&settings, group);
                 if connection.source_seen.elapsed() >= RESTART_GRACE {
                     wanted.aliases.clone_from(&source.clusters);
                 }
             }
-            // A name server keeps a topic that a later table omits.
-            let earlier =
-                connection.sent.iter().filter(|_| wanted.id == MASTER_ID).flat_map(|(sent, _)| &sent.topics);
-            for (name, queues) in earlier {
-                wanted.topics.entry(name.clone()).or_insert(Queues { permission: 0, ..*queues });
-            }
-            let is_current = connection
-                .sent
-                .as_ref()
-                .is_some_and(|(sent, at)| *sent == wanted && at.elapsed() < RENEW_INTERVAL);
-            if !is_current || listed.get(&wanted.id) != Some(&wanted.address) {
-                return self.register(connection, wanted).await;
+            let is_listed = listed.get(&wanted.id) == Some(&wanted.address);
+            let is_current =
+                |sent: &Sent| is_listed && sent.registration == wanted && sent.at.elapsed() < RENEW_INTERVAL;
+            let inputs = Inputs::read(&settings, group);
+            if !connection.sent.as_ref().is_some_and(|sent| is_current(sent) && sent.inputs == inputs) {
+                let Some(topics) = self.table(&settings, group, &wanted, connection.sent.as_ref()) else {
+                    return Ok(());
+                };
+                match &mut connection.sent {
+                    Some(sent) if is_current(sent) && sent.topics == topics => sent.inputs = inputs,
+                    _ => {
+                        let next = Sent { registration: wanted, topics, inputs, at: Instant::now() };
+                        return self.register(connection, next).await;
+                    }
+                }
             }
         }
         // Clients send heartbeats to every address of a route, and stall on a dead one.
@@ -209,16 +222,35 @@ impl Registrar {
         Ok(())
     }
 
-    async fn register(&self, connection: &mut Connection, wanted: Registration) -> Result<(), String> {
-        call(&connection.peer, self.encode(&self.cluster, &wanted)).await?;
-        let (wanted, _) = connection.sent.insert((wanted, Instant::now()));
-        for alias in &wanted.aliases {
+    /// Returns the topics of a registration, unless the group is not open.
+    fn table(
+        &self,
+        settings: &Settings,
+        group: &BrokerGroup,
+        wanted: &Registration,
+        sent: Option<&Sent>,
+    ) -> Option<Table> {
+        let mut table = topics::predefined(&self.cluster, &group.name);
+        if wanted.id == MASTER_ID {
+            table.extend(topics::published(settings, group, &group.open().ok()?.view));
+            table.extend(wanted.template.clone());
+            // A name server keeps a topic that a later table omits.
+            for (name, queues) in sent.into_iter().flat_map(|sent| &sent.topics) {
+                if !table.contains_key(name) {
+                    table.insert(name.clone(), Queues { permission: 0, ..*queues });
+                }
+            }
+        }
+        Some(table)
+    }
+
+    async fn register(&self, connection: &mut Connection, next: Sent) -> Result<(), String> {
+        call(&connection.peer, self.encode(&self.cluster, &next)).await?;
+        let sent = connection.sent.insert(next);
+        for alias in &sent.registration.aliases {
             let open = || Peer::new(connection.peer.address(), TIMEOUT, None);
-            call(
-                connection.alias_peers.entry(alias.clone()).or_insert_with(open),
-                self.encode(alias, wanted),
-            )
-            .await?;
+            call(connection.alias_peers.entry(alias.clone()).or_insert_with(open), self.encode(alias, sent))
+                .await?;
         }
         Ok(())
     }
@@ -232,15 +264,14 @@ impl Registrar {
     ) -> Option<Registration> {
         let (stable, leads) = (settings.stable_addresses.get(&group.name), group.leads());
         let (address, master) = (stable.unwrap_or(&self.address).clone(), listed.get(&MASTER_ID));
-        let mut topics = topics::predefined(&self.cluster, &group.name);
         // Every member forwards, so any can stand in until a leader replaces it. One without a quorum may have missed a stage.
         if leads || listed.is_empty() || master.is_none() && status.quorum != Quorum::Lost {
-            topics.extend(topics::published(settings, group, &group.open().ok()?.view));
+            group.open().ok()?;
             return Some(Registration {
                 id: MASTER_ID,
                 address,
                 term: if leads { status.term.0 } else { 0 },
-                topics,
+                template: None,
                 aliases: BTreeSet::new(),
             });
         }
@@ -249,7 +280,7 @@ impl Registrar {
             id: status.node_id,
             address,
             term: 0,
-            topics,
+            template: None,
             aliases: BTreeSet::new(),
         })
     }
@@ -262,7 +293,8 @@ impl Registrar {
             .with("brokerAddr", address)
     }
 
-    fn encode(&self, cluster: &str, Registration { id, address, term, topics, .. }: &Registration) -> Frame {
+    fn encode(&self, cluster: &str, Sent { registration, topics, .. }: &Sent) -> Frame {
+        let Registration { id, address, term, .. } = registration;
         let config = |(name, Queues { read, write, permission }): (&String, &Queues)| {
             (
                 name.clone(),

@@ -1,6 +1,7 @@
 //! The topics that a broker group publishes in RocketMQ's name servers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mq_protocol::MessageType;
 use mq_protocol::names::{DEAD_LETTER_PREFIX, RETRY_PREFIX};
@@ -23,6 +24,21 @@ const fn one_queue(permission: u32) -> Queues {
 pub(super) fn predefined(cluster: &str, broker_group: &str) -> Table {
     let names = [cluster.to_owned(), broker_group.to_owned(), format!("{cluster}_REPLY_TOPIC")];
     names.into_iter().map(|name| (name, one_queue(READ | WRITE))).collect()
+}
+
+/// Changes whenever the result of [`published`] may. It must be read first.
+#[derive(PartialEq, Eq)]
+pub(super) struct Inputs {
+    settings: Arc<Settings>,
+    permission: u32,
+    catalog: Option<[u64; 3]>,
+}
+
+impl Inputs {
+    pub(super) fn read(settings: &Arc<Settings>, group: &BrokerGroup) -> Self {
+        let catalog = group.open().ok().map(|open| open.view.shared().catalog.read().version());
+        Self { settings: Arc::clone(settings), permission: group.permission(), catalog }
+    }
 }
 
 pub(super) fn published(settings: &Settings, group: &BrokerGroup, view: &StateView) -> Table {
