@@ -17,7 +17,7 @@ from rocketmq import APPLICATION, RocketMQ
 
 from remoting import READ, WRITE, Code
 
-TOPICS, GROUPS, CLIENTS, FIFO_TOPICS, TIMERS = 2000, 500, 100, 20, 1000
+TOPICS, GROUPS, CLIENTS, FIFO_TOPICS, TIMERS = 2000, 500, 50, 20, 1000
 SEND_INTERVAL_S = 0.1
 WAIT_S = 900
 
@@ -46,7 +46,7 @@ def populate(old: RocketMQ) -> None:
 
 
 class Traffic:
-    """Sends to one topic after another, and to a FIFO topic in between."""
+    """Sends to one subscribed topic after another, and to a FIFO topic in between."""
 
     def __init__(self, run: Run, application: Recorder) -> None:
         self.application, self.stopping = application, threading.Event()
@@ -57,7 +57,7 @@ class Traffic:
 
     def produce(self) -> None:
         for sequence in itertools.takewhile(lambda _: not self.stopping.wait(SEND_INTERVAL_S), itertools.count()):
-            number = sequence // 2 % (TOPICS if sequence % 2 else FIFO_TOPICS)
+            number = sequence // 2 % (GROUPS if sequence % 2 else FIFO_TOPICS)
             try:
                 self.application.call("send", "shop", topic(number), "ordered" if number < FIFO_TOPICS else "plain", 0, f"{sequence},none,0")
                 self.acknowledged[str(sequence)] = number
@@ -96,18 +96,22 @@ def repeat(new: RaftMQ, *arguments: str) -> str:
 
 @case("scale", versions=("5.5.0",), install=install_java, fast=False)
 def scale(run: Run) -> str:
-    old = RocketMQ(run, acl=True)
+    # Each flush scans the whole timer wheel.
+    old = RocketMQ(run, acl=True, settings={"timerFlushIntervalMs": "10000"})
     slaves = old.start_slaves()
     populate(old)
-    application = Recorder(run, APPLICATION, ["-Xmx2g", "-Xss256k", "-Drocketmq.client.logLevel=ERROR", "-Drocketmq.log.level=ERROR"])
+    # All clients of the process would wait for the lock of one log file.
+    logging = run.directory / "logback.xml"
+    logging.write_text('<configuration><root level="OFF"/></configuration>')
+    application = Recorder(run, APPLICATION, ["-Xmx2g", "-Xss256k", f"-Drmq.logback.configurationFile={logging}"])
+    # Each group has offsets in four topics and reads one. With all four, the clients' requests time out on two cores.
     for number in range(GROUPS):
-        topics = ",".join(topic(own) for own in range(number, TOPICS, GROUPS))
-        application.call("consumer", member(number), old.address, f"group-{number}", topics, "shared")
+        application.call("consumer", member(number), old.address, f"group-{number}", topic(number), "shared")
     application.call("producer", "shop", old.address, "shop", "NORMAL")
     with old.clients()[0] as master:
         for _ in range(TIMERS):
             master.send(topic(TOPICS - 2), b"far,none,0", TIMER_DELIVER_MS=due_in(86_400))
-        master.send(topic(TOPICS - 4), b"poison,fail,0")
+        master.send(topic(GROUPS - 2), b"poison,fail,0")
     new = RaftMQ(run, old)
     traffic = Traffic(run, application)
     expect(new.mqadmin.check()["ready"], "check is not ready")

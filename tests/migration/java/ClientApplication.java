@@ -77,9 +77,7 @@ public final class ClientApplication extends Application {
             consumer.setConsumeThreadMin(1);
             consumer.setConsumeThreadMax(1);
         }
-        for (String name : topic.split(",")) {
-            consumer.subscribe(name, "*");
-        }
+        consumer.subscribe(topic, "*");
         // A batch has one message by default.
         if (mode.equals("orderly")) {
             consumer.registerMessageListener((MessageListenerOrderly) (batch, context) ->

@@ -86,7 +86,7 @@ impl Report {
         }
     }
 
-    pub(super) fn failure(&self, is_stuck: bool) -> CliError {
+    pub(super) fn failure(&self, is_stuck: bool, carries: bool) -> CliError {
         let advice = if is_stuck { "complete the moves first" } else { "repeat the command to continue" };
         let disruption = self.disruption().map(|text| format!(". Until then, {text}")).unwrap_or_default();
         let ends =
@@ -95,7 +95,8 @@ impl Report {
             .max()
             .map(|end| format!("; pending messages last until {}", printable::time(end)))
             .unwrap_or_default();
-        let carry = if self.waits_for_carry() { ", or add --carry to copy them to RaftMQ" } else { "" };
+        let carry =
+            if !carries && self.waits_for_carry() { ", or add --carry to copy them to RaftMQ" } else { "" };
         CliError::unavailable(format!("not complete ({}){end}; {advice}{carry}{disruption}", self.summary()))
     }
 

@@ -87,7 +87,7 @@ pub(super) async fn repeat(
             return if verdict == Verdict::Done {
                 Ok(())
             } else {
-                Err(report.failure(verdict == Verdict::Stuck))
+                Err(report.failure(verdict == Verdict::Stuck, cx.carries))
             };
         }
         progress.set_detail(report.summary());
